@@ -7,3 +7,4 @@ pub mod load;
 pub mod process;
 #[cfg(feature = "fleet")]
 pub mod rows;
+pub mod subject;

@@ -37,6 +37,14 @@ pub struct Outcome {
     pub seconds: f64,
     /// CPU time in seconds, of this process and of the servers. Zero where the system does not tell.
     pub cpu: f64,
+    pub served: Option<Served>,
+}
+
+/// What is only measured for requests to servers, in seconds.
+pub struct Served {
+    /// The 99th percentile of the latencies.
+    pub p99: f64,
+    pub leader_cpu: f64,
 }
 
 /// When a client, or the only thread, ends. A flag, because a clock would cost as much as a tenth of a write.
@@ -106,8 +114,20 @@ impl Meter {
 
     fn stop(self, operations: u64) -> Outcome {
         let seconds = self.begun.elapsed().as_secs_f64();
-        Outcome { operations, seconds, cpu: cpu(&self.processes) - self.cpu }
+        Outcome { operations, seconds, cpu: cpu(&self.processes) - self.cpu, served: None }
     }
+}
+
+/// CPU time of a process, in seconds.
+pub fn cpu_of(process: u32) -> f64 {
+    cpu(&[process.to_string()])
+}
+
+/// A line of the status of a process, such as `VmRSS:`, in KiB.
+pub fn memory_of(process: u32, name: &str) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
 }
 
 /// CPU time of all threads of these processes, in seconds.

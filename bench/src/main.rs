@@ -5,26 +5,17 @@
 //!
 //! `cargo run --release -- SUBJECT SIZE [--seconds S] [--operations N]`
 //!
-//! SIZE is the number of clients, or what `xtask/src/bench.rs` varies for the subject. `idle`, `in-flight`,
-//! `snapshot` and `growth` measure Quorate alone, and print sentences. `quorate-groups` and `openraft-groups` take the
-//! arguments of `groups::main`.
+//! SIZE is the number of clients, or what `xtask/src/bench.rs` varies for the subject. `in-flight` measures
+//! Quorate alone, and prints a sentence. `quorate-groups` and `openraft-groups` take the arguments of `groups::main`.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "cluster")]
-mod cluster;
-#[cfg(feature = "cluster")]
-mod failover;
-#[cfg(feature = "cluster")]
-mod figures;
-#[cfg(feature = "cluster")]
-mod growth;
 mod log;
 mod protocol;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use load::{Load, Outcome, ReadMode};
+use load::{Load, ReadMode, memory_of};
+use quorate_bench::subject::{self, Subject};
 use quorate_bench::{groups, load};
 
 mod quorate_library {
@@ -58,7 +49,7 @@ mod openraft_0_9 {
 }
 
 /// What can be measured.
-const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
+const SUBJECTS: &[Subject] = &[
     ("quorate", quorate_library::run),
     ("quorate-v010", quorate_0_10::run),
     ("openraft-0.10", openraft_0_10::run),
@@ -91,61 +82,28 @@ const SUBJECTS: &[(&str, fn(Load) -> Outcome)] = &[
     ("raft-engine-thread", log::raft_engine_on_thread),
     ("quorate-shared", |load| log::shared_log(load, 1000)),
     ("raft-engine-1k", |load| log::raft_engine(load, 1000)),
-    #[cfg(feature = "cluster")]
-    ("quorate-puts", cluster::quorate_puts),
-    #[cfg(feature = "cluster")]
-    ("etcd-puts", cluster::etcd_puts),
-    #[cfg(feature = "cluster")]
-    ("quorate-reads", cluster::quorate_reads),
-    #[cfg(feature = "cluster")]
-    ("etcd-reads", cluster::etcd_reads),
-    #[cfg(feature = "cluster")]
-    ("quorate-killed", |_| failover::run(cluster::quorate, "KILL")),
-    #[cfg(feature = "cluster")]
-    ("etcd-killed", |_| failover::run(cluster::etcd, "KILL")),
-    #[cfg(feature = "cluster")]
-    ("quorate-frozen", |_| failover::run(cluster::quorate, "STOP")),
-    #[cfg(feature = "cluster")]
-    ("etcd-frozen", |_| failover::run(cluster::etcd, "STOP")),
 ];
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    #[cfg(feature = "cluster")]
     match args.first().map(String::as_str) {
-        Some("idle") => return figures::idle(),
-        Some("in-flight") => return figures::in_flight(),
-        Some("snapshot") => return figures::snapshot(),
-        Some("growth") => return growth::run(args.get(1)),
-        _ => {}
+        Some("in-flight") => in_flight(),
+        Some("quorate-groups") => groups::main::<quorate_library::Rafts>(&args[1..]),
+        Some("openraft-groups") => groups::main::<openraft_0_10::Rafts>(&args[1..]),
+        _ => subject::main(SUBJECTS, &args),
     }
-    match args.first().map(String::as_str) {
-        Some("quorate-groups") => return groups::main::<quorate_library::Rafts>(&args[1..]),
-        Some("openraft-groups") => return groups::main::<openraft_0_10::Rafts>(&args[1..]),
-        _ => {}
-    }
-    let [subject, size, options @ ..] = args.as_slice() else {
-        let names: Vec<&str> = SUBJECTS.iter().map(|(name, _)| *name).collect();
-        eprintln!(
-            "usage: quorate-bench SUBJECT SIZE [--seconds S] [--operations N]\nsubjects: {}",
-            names.join(", ")
-        );
-        return ExitCode::from(2);
-    };
-    let mut load = Load { size: size.parse().expect("SIZE is a number"), ..Load::default() };
-    for option in options.chunks(2) {
-        match option {
-            [name, value] if name == "--seconds" => {
-                load.time = Duration::from_secs_f64(value.parse().expect("--seconds takes a number"));
-            }
-            [name, value] if name == "--operations" => {
-                load.operations = value.parse().expect("--operations takes a number");
-            }
-            _ => panic!("no option {option:?}"),
-        }
-    }
-    let run = SUBJECTS.iter().find(|(name, _)| name == subject).expect("a known subject").1;
-    let Outcome { operations, seconds, cpu } = run(load);
-    println!("operations {operations} seconds {seconds:.6} cpu {cpu:.6}");
+}
+
+/// Prints the memory that a write takes until its client has the result.
+fn in_flight() -> ExitCode {
+    let writes = 60_000;
+    let [few, many] = [1, writes].map(|size| {
+        quorate_library::run(Load { size, operations: size, ..Load::default() });
+        memory_of(std::process::id(), "VmHWM:")
+    });
+    println!(
+        "a small write in flight takes {:.1} KiB of memory: its client's task, and the entry on three nodes",
+        (many - few) / writes as f64
+    );
     ExitCode::SUCCESS
 }

@@ -37,7 +37,7 @@ struct Comparison {
     name: &'static str,
     /// What is counted.
     about: &'static str,
-    /// Names of subjects in `bench/src/main.rs`.
+    /// Names of subjects in `bench/src/main.rs`, or in `bench/src/servers/main.rs`.
     ours: &'static str,
     theirs: &'static str,
     /// Numbers of clients, or of entries in a batch.
@@ -92,9 +92,19 @@ const COMPARISONS: &[Comparison] = &[
     Comparison { name: "log-thread", ours: "quorate-log", theirs: "raft-engine-thread", sizes: &[1, 16, 256], kind: Kind::Short,
         about: "as log-tikv, but raft-engine also writes on a second thread" },
     Comparison { name: "cluster", ours: "quorate-puts", theirs: "etcd-puts", sizes: &[1, 64, 256], kind: Kind::Servers,
-        about: "durable puts of 256 bytes to three server processes, by number of clients" },
+        about: "durable puts of 256 bytes to three server processes, by number of clients with a connection each" },
     Comparison { name: "cluster-reads", ours: "quorate-reads", theirs: "etcd-reads", sizes: &[1, 64, 256], kind: Kind::Servers,
-        about: "linearizable reads of 256 bytes from the same servers, by number of clients" },
+        about: "linearizable reads of 256 bytes from the same servers" },
+    Comparison { name: "cluster-large", ours: "quorate-large", theirs: "etcd-large", sizes: &[16], kind: Kind::Servers,
+        about: "puts of 100 kB to the same servers" },
+    Comparison { name: "disk", ours: "disk-puts", theirs: "etcd-puts", sizes: &[1, 64, 256], kind: Kind::Servers,
+        about: "as cluster, with our state on disk" },
+    Comparison { name: "disk-reads", ours: "disk-reads", theirs: "etcd-reads", sizes: &[1, 64, 256], kind: Kind::Servers,
+        about: "as cluster-reads, with our state on disk" },
+    Comparison { name: "batched", ours: "batched-puts", theirs: "etcd-one-puts", sizes: &[64, 256], kind: Kind::Servers,
+        about: "as cluster, by number of tasks that share one client; ours joins their requests into batches" },
+    Comparison { name: "batched-reads", ours: "batched-reads", theirs: "etcd-one-reads", sizes: &[64, 256], kind: Kind::Servers,
+        about: "the same for reads" },
     Comparison { name: "failover", ours: "quorate-killed", theirs: "etcd-killed", sizes: &[3], kind: Kind::Servers,
         about: "the pause in writes when the leader of three servers is killed; 50 a second mean 20 ms" },
     Comparison { name: "frozen", ours: "quorate-frozen", theirs: "etcd-frozen", sizes: &[3], kind: Kind::Servers,
@@ -109,8 +119,13 @@ const COMPARISONS: &[Comparison] = &[
         about: "64 clients of three nodes, by entries that the log had before" },
 ];
 
-/// Programs that measure Quorate alone, and print a sentence.
-const FIGURES: &[&str] = &["idle", "in-flight", "snapshot", "growth"];
+/// The programs in `bench/` that run one subject at a time.
+const LIBRARIES: &str = "quorate-bench";
+const SERVERS: &str = "quorate-bench-servers";
+
+/// Programs and their arguments that measure Quorate alone, and print a sentence.
+const FIGURES: &[(&str, &str)] =
+    &[(SERVERS, "idle"), (LIBRARIES, "in-flight"), (SERVERS, "snapshot"), (SERVERS, "growth")];
 
 /// How to measure.
 struct Bench {
@@ -143,7 +158,8 @@ pub(crate) fn run(Options { quick, only, data_mib }: Options) -> Result<bool, St
     if wanted.is_empty() && parts.is_empty() && table_sizes.is_empty() {
         return Err(format!("no comparison `{}`\n\n{}", only.unwrap_or_default(), help()));
     }
-    let bench = Bench::build(quick, !wanted.is_empty(), &parts, !table_sizes.is_empty())?;
+    let kinds = Vec::from_iter(wanted.iter().map(|(comparison, _)| comparison.kind));
+    let bench = Bench::build(quick, &kinds, &parts, !table_sizes.is_empty())?;
     let machine = machine();
     crate::print(&format!("{machine}\n"))?;
     let mut lines = Vec::new();
@@ -153,15 +169,16 @@ pub(crate) fn run(Options { quick, only, data_mib }: Options) -> Result<bool, St
             crate::print(&format!("\n{name}: skipped, etcd is not installed (Debian: etcd-server)\n"))?;
             continue;
         }
-        crate::print(&format!("\n{}: {}\n{}", comparison.name, comparison.about, measure::HEADER))?;
+        let header = measure::header(comparison.kind == Kind::Servers);
+        crate::print(&format!("\n{}: {}\n{header}", comparison.name, comparison.about))?;
         for (position, size) in sizes.into_iter().enumerate() {
             lines.push(bench.compare(comparison, size, position == 0)?);
         }
     }
     if !quick && only.is_none() && bench.etcd {
         crate::print("\n")?;
-        for figure in FIGURES {
-            let mut program = Command::new(&bench.program);
+        for (name, figure) in FIGURES {
+            let mut program = Command::new(bench.program.with_file_name(name));
             program.arg(figure);
             crate::print(&bench.output(program)?.0)?;
         }
@@ -196,32 +213,34 @@ impl Comparison {
 }
 
 impl Bench {
-    fn build(quick: bool, compares: bool, parts: &[groups::Part], has_tables: bool) -> Result<Self, String> {
+    fn build(quick: bool, kinds: &[Kind], parts: &[groups::Part], has_tables: bool) -> Result<Self, String> {
         eprintln!("building the benchmarks, which takes minutes the first time");
         let installed = |name| Command::new(name).arg("--version").output().is_ok();
         let (valgrind, etcd) = (installed("valgrind"), installed("etcd"));
-        if compares || parts.iter().any(|part| part.own_program().is_none()) {
-            let features = if etcd && compares { "libraries,cluster" } else { "libraries" };
-            build_programs(features, &["quorate-bench"])?;
+        let has_libraries = kinds.iter().any(|kind| *kind != Kind::Servers);
+        let has_servers = etcd && kinds.contains(&Kind::Servers);
+        if has_libraries || parts.iter().any(|part| part.own_program().is_none()) {
+            build_programs("libraries", &[LIBRARIES])?;
         }
+
         // A build of their own, because hiqlite and `libraries` need different features of openraft.
         let mut programs: Vec<&str> = parts.iter().filter_map(groups::Part::own_program).collect();
         programs.dedup();
         programs.extend(has_tables.then_some("quorate-bench-tables"));
+        let mut features = vec![if has_tables { "tables" } else { "fleet" }];
+        if has_servers {
+            features.push("cluster");
+            programs.extend([SERVERS, "quorate-bench-server"]);
+        }
         if !programs.is_empty() {
-            build_programs(if has_tables { "tables" } else { "fleet" }, &programs)?;
+            build_programs(&features.join(","), &programs)?;
         }
-        // The server as in its container: with its own profile and allocator.
-        let mut server = crate::cargo("build", Path::new(&crate::repo::top()?))?;
-        server.args(["--profile=dist", "--package", "quorate-server"]);
-        if etcd && compares && !server.status().is_ok_and(|status| status.success()) {
-            return Err("cannot build the server".to_owned());
-        }
-        if compares && !valgrind {
+
+        if has_libraries && !valgrind {
             eprintln!("valgrind is not installed: instructions are not counted");
         }
         let folder = crate::target()?;
-        Ok(Self { program: folder.join("release/quorate-bench"), folder, quick, valgrind, etcd })
+        Ok(Self { program: folder.join("release").join(LIBRARIES), folder, quick, valgrind, etcd })
     }
 
     /// Measures one line of a comparison, and prints it.
@@ -234,7 +253,7 @@ impl Bench {
         };
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for pair in 0..pairs {
-            let run = |subject| self.run(subject, size, ["--seconds", seconds]);
+            let run = |subject| self.run(comparison.kind, subject, size, seconds);
             // Change the order with each pair: the second of both may find a warmer or a slower machine.
             if pair % 2 == 0 {
                 ours.push(run(comparison.ours)?);
@@ -258,9 +277,10 @@ impl Bench {
         Ok(Line { name, ratio })
     }
 
-    fn run(&self, subject: &str, size: u64, limit: [&str; 2]) -> Result<Run, String> {
-        let mut command = Command::new(&self.program);
-        command.args([subject, &size.to_string()]).args(limit);
+    fn run(&self, kind: Kind, subject: &str, size: u64, seconds: &str) -> Result<Run, String> {
+        let program = if kind == Kind::Servers { SERVERS } else { LIBRARIES };
+        let mut command = Command::new(self.program.with_file_name(program));
+        command.args([subject, &size.to_string(), "--seconds", seconds]);
         Run::parse(&self.output(command)?.0)
     }
 

@@ -4,11 +4,11 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_bench::load::Outcome;
 use tokio::sync::mpsc;
 use tokio::time::{interval, sleep, timeout};
 
 use crate::cluster::{Servers, Store, runtime};
-use crate::load::Outcome;
 
 /// Writes begin at this interval, and do not wait for each other. So the retries of a client do not count.
 const WRITE_INTERVAL: Duration = Duration::from_millis(5);
@@ -38,7 +38,7 @@ pub fn run<S: Store>(start: impl AsyncFn() -> (Servers, S), signal: &str) -> Out
             }
         }
         let pause = times[WRITES - 1..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
-        Outcome { operations: 1, seconds: pause.as_secs_f64(), cpu: 0.0 }
+        Outcome { operations: 1, seconds: pause.as_secs_f64(), cpu: 0.0, served: None }
     })
 }
 

@@ -5,12 +5,12 @@ use std::process::{Child, ExitCode};
 use std::time::{Duration, Instant};
 
 use prost::bytes::Bytes;
+use quorate_bench::load::memory_of;
 use quorate_node::Node;
 use quorate_server::machine::{Command, KeyValue};
 use tokio::task::JoinSet;
 
-use crate::load::Load;
-use crate::{cluster, quorate_library};
+use crate::quorate;
 
 /// Keys in the state.
 const KEYS: u64 = 1_000_000;
@@ -22,7 +22,7 @@ const WRITERS: u64 = 16;
 /// Prints CPU time, wake-ups and memory of three server processes without clients.
 pub fn idle() -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (servers, _client) = runtime.block_on(cluster::quorate());
+    let (servers, _client) = runtime.block_on(quorate::start("memory"));
     let seconds = 10;
     let usage = || servers.processes.iter().map(Child::id).map(usage).fold((0.0, 0.0, 0.0), add);
     std::thread::sleep(Duration::from_secs(2));
@@ -48,32 +48,11 @@ pub fn usage(process: u32) -> (f64, f64, f64) {
         // Time on a CPU, time in the run queue, and how often the thread got a CPU.
         (number(0), number(2), 0.0)
     });
-    times.fold((0.0, 0.0, memory(&process.to_string(), "VmRSS:")), add)
-}
-
-/// A line of the process's status, in KiB.
-fn memory(process: &str, name: &str) -> f64 {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
+    times.fold((0.0, 0.0, memory_of(process, "VmRSS:")), add)
 }
 
 fn add(one: (f64, f64, f64), other: (f64, f64, f64)) -> (f64, f64, f64) {
     (one.0 + other.0, one.1 + other.1, one.2 + other.2)
-}
-
-/// Prints the memory that a write takes until its client has the result.
-pub fn in_flight() -> ExitCode {
-    let writes = 60_000;
-    let [few, many] = [1, writes].map(|size| {
-        quorate_library::run(Load { size, operations: size, ..Load::default() });
-        memory("self", "VmHWM:")
-    });
-    println!(
-        "a small write in flight takes {:.1} KiB of memory: its client's task, and the entry on three nodes",
-        (many - few) / writes as f64
-    );
-    ExitCode::SUCCESS
 }
 
 /// Prints the longest write to a large state, without and with a snapshot of it.

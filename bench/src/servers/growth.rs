@@ -20,10 +20,9 @@ const PUTS: u32 = 10_000;
 /// Number of clients that write and delete the keys.
 const WRITERS: usize = 500;
 
-/// Prints the CPU time of one server for a request. `program` is another build of `quorate`, to compare with.
-pub fn run(program: Option<&String>) -> ExitCode {
-    let program =
-        program.map_or_else(crate::cluster::server, |program| std::path::absolute(program).unwrap());
+/// Prints the CPU time of one server for a request.
+pub fn run() -> ExitCode {
+    let program = crate::quorate::server();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         for deleted in [10_000, 100_000] {
             let [beside, among] = ranges(&program, deleted).await;

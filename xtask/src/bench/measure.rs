@@ -1,8 +1,10 @@
 //! The arithmetic of the benchmarks: what a program printed, medians, and the rows of the table.
 
 /// The columns of [`row`].
-pub(super) const HEADER: &str =
-    "                 operations a second: minimum      median     maximum  CPU µs each  instructions each\n";
+pub(super) fn header(has_servers: bool) -> String {
+    let last = if has_servers { "of that the leader  99th percentile ms" } else { " instructions each" };
+    format!("                 operations a second: minimum      median     maximum  CPU µs each {last}\n")
+}
 
 /// What a program in `bench/` measured.
 pub(super) struct Run {
@@ -10,10 +12,13 @@ pub(super) struct Run {
     seconds: f64,
     /// CPU time in seconds. Zero if the system does not tell.
     cpu: f64,
+    /// Only for requests to servers: the CPU time of the leader, and the 99th percentile of the latencies, in seconds.
+    leader_cpu: Option<f64>,
+    p99: Option<f64>,
 }
 
 impl Run {
-    /// Reads the line `operations N seconds S cpu S`.
+    /// Reads the line `operations N seconds S cpu S`, which may go on with `p99 S leader-cpu S`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split_whitespace().collect();
         let value = |name: &str| {
@@ -22,7 +27,7 @@ impl Run {
         };
         match (value("operations"), value("seconds"), value("cpu")) {
             (Some(operations), Some(seconds), Some(cpu)) if operations > 0.0 && seconds > 0.0 => {
-                Ok(Self { operations, seconds, cpu })
+                Ok(Self { operations, seconds, cpu, leader_cpu: value("leader-cpu"), p99: value("p99") })
             }
             _ => Err(format!("no measurement in the output: {text:?}")),
         }
@@ -64,14 +69,21 @@ pub(super) fn row(subject: &str, runs: &[Run], instructions: Option<f64>) -> Str
         |value: Option<f64>, digits| value.map_or("-".to_owned(), |value| format!("{value:.digits$}"));
     let rate = Spread::of(runs.iter().map(Run::rate).collect());
     let digits = if rate.as_ref().is_some_and(|rate| rate.min < 100.0) { 2 } else { 0 };
-    let cpu = Spread::of(runs.iter().map(|run| run.cpu / run.operations * 1e6).collect());
+    let median = |of: fn(&Run) -> Option<f64>| {
+        Spread::of(runs.iter().filter_map(of).collect()).map(|spread| spread.median)
+    };
+    let cpu = median(|run| Some(run.cpu / run.operations * 1e6));
+    let leader_cpu = median(|run| Some(run.leader_cpu? / run.operations * 1e6));
+    let last = match median(|run| Some(run.p99? * 1e3)) {
+        Some(p99) => format!("{:>18} {p99:>19.2}", number(leader_cpu, 1)),
+        None => number(instructions, 0),
+    };
     format!(
-        "  {subject:<14} {:>28} {:>11} {:>11} {:>12} {:>18}\n",
+        "  {subject:<14} {:>28} {:>11} {:>11} {:>12} {last:>18}\n",
         number(rate.as_ref().map(|rate| rate.min), digits),
         number(rate.as_ref().map(|rate| rate.median), digits),
         number(rate.as_ref().map(|rate| rate.max), digits),
-        number(cpu.map(|cpu| cpu.median).filter(|cpu| *cpu > 0.0), 1),
-        number(instructions, 0)
+        number(cpu.filter(|cpu| *cpu > 0.0), 1),
     )
 }
 
@@ -107,8 +119,23 @@ mod tests {
     }
 
     #[test]
+    fn a_row_of_servers_has_the_leader_and_the_percentile() {
+        let run = Run::parse("operations 1000 seconds 1 cpu 0.1 p99 0.0025 leader-cpu 0.04").unwrap();
+        assert_eq!(
+            row("ours", &[run], None).split_whitespace().skip(4).collect::<Vec<_>>(),
+            ["100.0", "40.0", "2.50"]
+        );
+    }
+
+    #[test]
     fn a_row_says_what_is_unknown() {
-        let runs = [1.0, 2.0, 4.0].map(|seconds| Run { operations: 1000.0, seconds, cpu: 0.0 });
+        let runs = [1.0, 2.0, 4.0].map(|seconds| Run {
+            operations: 1000.0,
+            seconds,
+            cpu: 0.0,
+            leader_cpu: None,
+            p99: None,
+        });
         let row = row("quorate", &runs, None);
         assert_eq!(row.split_whitespace().collect::<Vec<_>>(), ["quorate", "250", "500", "1000", "-", "-"]);
     }
