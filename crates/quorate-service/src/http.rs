@@ -1,8 +1,8 @@
 //! HTTP server of a node: the routes of its application, admin API, metrics and health checks, all usable with `curl`, and a page for
 //! browsers.
 //!
-//! A request passes `listener` or `nested`, then `websites`, `authorize` and `admit`, and reaches its handler, which `routes` names.
-//! `error` has all error responses.
+//! A request passes `listener` or `nested`, then `websites` and the `gate`, which calls `authorize` and `admit`. `routes` names its
+//! handler. `error` has all error responses.
 
 mod admin;
 mod admit;
@@ -12,6 +12,7 @@ mod backup;
 mod body;
 mod delegated_auth;
 pub(crate) mod error;
+mod gate;
 mod groups;
 mod head;
 pub(crate) mod headers;

@@ -27,7 +27,7 @@ pub(super) struct KvApp(Arc<KvAppInner>);
 
 pub(super) struct KvAppInner {
     pub(super) service: service::App,
-    pub(super) node: KeyValueNode,
+    pub(super) node: Arc<KeyValueNode>,
     pub(super) authorizer: WatchAuthorizer,
     pub(super) watches: KeyWatches,
 }
@@ -46,7 +46,7 @@ impl Hosted for KeyValueNode {
         watches.show_limits(self);
         router(KvApp(Arc::new(KvAppInner {
             service: service.clone(),
-            node: self.clone(),
+            node: Arc::new(self.clone()),
             authorizer: WatchAuthorizer::new(self),
             watches,
         })))
@@ -120,15 +120,15 @@ impl Deref for KvApp {
     }
 }
 
-/// The node, with the time limit that the client sent for this request.
-pub(super) struct KvCaller(pub(super) KeyValueNode);
+/// The node, with the time limit that the client sent for this request. A clone of the node itself would change ten counters.
+pub(super) struct KvCaller(pub(super) Arc<KeyValueNode>);
 
 impl FromRequestParts<KvApp> for KvCaller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &KvApp) -> Result<Self, ApiError> {
         let limit = time_limit(&parts.headers)?;
-        Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| app.node.with_timeout(limit))))
+        Ok(Self(limit.map_or_else(|| app.node.clone(), |limit| Arc::new(app.node.with_timeout(limit)))))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Key-value API: put, get, delete, range, compare-and-set.
 
 use axum::Json;
+use axum::extract::Request;
 use axum::extract::rejection::BytesRejection;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use quorate_node::{Node, Time};
@@ -34,17 +35,19 @@ pub(super) async fn get(
     KvCaller(node): KvCaller,
     grant: KvGrant,
     conditions: Conditions,
-    uri: Uri,
-    headers: HeaderMap,
+    request: Request,
 ) -> Result<Response, ApiError> {
-    let (key, stale) = wanted(&uri)?;
+    let (key, stale) = wanted(request.uri())?;
+    let in_json = wants_json(request.headers());
+    drop(request);
+
     let asked = key.clone();
     let read = move |state: &dyn Readable| {
         let view = grant.view(state)?;
         Ok::<_, AccessError>(view.get(&asked)?.map(|value| (value, view.end_of(&asked))))
     };
     let Some((value, end)) = node.query(stale, read).await?? else { return Err(absent(&key)) };
-    let (revision, in_json) = (value.revision, wants_json(&headers));
+    let revision = value.revision;
     let entity_tag = entity_tag(revision, in_json);
     let mut response = match conditions.of_read(&entity_tag) {
         ReadVerdict::Failed => return Err(mismatch(Some(revision))),
@@ -53,7 +56,7 @@ pub(super) async fn get(
         ReadVerdict::Send => value.bytes.into_response(),
     };
     let headers = response.headers_mut();
-    headers.insert(REVISION_HEADER, HeaderValue::from(revision));
+    headers.insert(const { HeaderName::from_static(REVISION_HEADER) }, HeaderValue::from(revision));
     if let Some((end, lease)) = end {
         headers.insert(REMAINING_HEADER, HeaderValue::from(remaining_ms(node.time(), end)));
         headers.extend(lease.map(|id| (HeaderName::from_static(LEASE_HEADER), HeaderValue::from(id))));

@@ -1,14 +1,14 @@
 //! Admits requests for which there is memory.
 
+use std::mem::take;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::{HeaderValue, Method, header};
-use axum::middleware::Next;
+use axum::extract::{DefaultBodyLimit, Request};
+use axum::http::{Method, header};
 use axum::response::{IntoResponse as _, Response};
 use http_body_util::Limited;
-use tracing::Instrument as _;
 
 use super::app::App;
 use super::authorize::Grant;
@@ -16,67 +16,56 @@ use super::body::{Counted, ReservedBody};
 use super::error::ApiError;
 use super::headers::check_whole;
 use super::json::BodyLimit;
-use super::memory::ClientId;
-use super::routes::MiddlewareState;
+use super::memory::{ClientId, Reserved};
+use super::routes::Terms;
 use crate::api::CLUSTER_HEADER;
 
 /// Memory that a request needs besides its body, in bytes. It covers a small response.
 const REQUEST_OVERHEAD: usize = 4 * 1024;
 
-/// Admits a request if there is memory for it and for its response. Adds the address of the leader to the response.
-pub(super) async fn admit(State(gate): State<MiddlewareState>, mut request: Request, next: Next) -> Response {
-    let (app, terms) = (&gate.app, gate.terms(&request));
-    if let Err(error) = check_cluster(&request, app)
-        .and_then(|()| check_whole(&request))
-        .and_then(|()| check_length(&request, terms.body_max))
-    {
-        return error.into_response();
-    }
-    let memory = app.memory.open(client_of(&request));
+/// Admits a request if there is memory for it, and limits its body. The body reserves more memory as it arrives.
+pub(super) fn admit(app: &App, terms: &Terms, request: &mut Request) -> Result<Arc<Reserved>, ApiError> {
+    check_whole(request)?;
+    check_length(request, terms.body_max)?;
+    let memory = count(app, request);
     if !memory.grow(REQUEST_OVERHEAD.saturating_add(terms.piece_bytes)) {
-        return memory.refusal().into_response();
+        return Err(memory.refusal());
     }
+
     if !request.body().is_end_stream() {
-        DefaultBodyLimit::max(terms.body_max).apply(&mut request);
-        request = request.map(|body| Counted::body(body, memory.clone()));
+        DefaultBodyLimit::max(terms.body_max).apply(request);
+        let mut body = Counted::body(take(request.body_mut()), memory.clone());
         // A body in chunks announces no length, and `DefaultBodyLimit` binds only the extractors that buffer it.
-        if !terms.may_raise_limit && request.body().size_hint().exact().is_none() {
+        if !terms.may_raise_limit && body.size_hint().exact().is_none() {
             request.extensions_mut().insert(BodyLimit(terms.body_max));
-            request = request.map(|body| Body::new(Limited::new(body, terms.body_max)));
+            body = Body::new(Limited::new(body, terms.body_max));
         }
+        *request.body_mut() = body;
     }
     if request.method() == Method::POST {
         request.extensions_mut().insert(memory.clone());
     }
-    let span = tracing::debug_span!(
-        "request",
-        http.request.method = %request.method(),
-        http.route = area(request.uri().path()),
-        http.response.status_code = tracing::field::Empty
-    );
-    let mut response = next.run(request).instrument(span.clone()).await;
+    Ok(memory)
+}
+
+/// Begins to count the memory of a request, which has none yet.
+pub(super) fn count(app: &App, request: &Request) -> Arc<Reserved> {
+    app.memory.open(client_of(request))
+}
+
+/// Counts a response until it is sent, and adds the address of the leader. With `may_refuse`, the response is dropped if there is no
+/// memory for it.
+pub(super) fn finish(app: &App, mut response: Response, memory: Arc<Reserved>, may_refuse: bool) -> Response {
     // Handlers do not wait between a read and its response, so few responses exist that are not counted yet.
-    if memory.has_failed() || (terms.is_read && !memory.cover(ReservedBody::size(response.body()))) {
+    if memory.has_failed() || (may_refuse && !memory.cover(ReservedBody::size(response.body()))) {
         response = memory.refusal().into_response();
     }
-    span.record("http.response.status_code", response.status().as_u16());
+
     let mut response = response.map(|body| ReservedBody::body(body, memory));
-    if let Some((name, value)) = app.profile.header {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    if let Some((name, value)) = &app.header {
+        response.headers_mut().insert(name, value.clone());
     }
     app.with_leader(response)
-}
-
-/// Counts the response to a request that is served even without memory, because it shows what is wrong.
-pub(super) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {
-    let memory = app.memory.open(client_of(&request));
-    next.run(request).await.map(|body| ReservedBody::body(body, memory))
-}
-
-/// The first two parts of a path, such as `/v1/admin`. The rest may be data of the application.
-fn area(path: &str) -> &str {
-    let end = path.match_indices('/').nth(2).map(|(end, _)| end);
-    end.and_then(|end| path.get(..end)).unwrap_or(path)
 }
 
 /// Whose share of the memory a request uses.

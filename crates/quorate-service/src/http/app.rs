@@ -30,6 +30,8 @@ pub struct AppInner {
     pub(crate) node: Node<()>,
     pub(super) hosted: Arc<dyn Hosted>,
     pub(super) profile: &'static Profile,
+    /// The header of the profile, parsed once.
+    pub(super) header: Option<(HeaderName, HeaderValue)>,
     pub(crate) authorizer: Authorizer,
     pub(super) delegated: DelegatedAuthorization,
     pub(super) leadership: LeadershipWatch,
@@ -56,6 +58,9 @@ impl App {
             node,
             hosted,
             profile,
+            header: profile
+                .header
+                .and_then(|(name, value)| Some((name.parse().ok()?, HeaderValue::from_static(value)))),
             memory,
             live: Live::default(),
             backups,

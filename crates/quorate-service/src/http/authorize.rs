@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_node::{Node, ReadError, Role};
 use subtle::ConstantTimeEq as _;
@@ -18,12 +17,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::RETRY_AFTER_MS;
-use super::admit::check_cluster;
 use super::app::{App, TimedNode, time_limit};
 use super::error::ApiError;
 use super::nested::route_of;
 use super::revocable::RevocableBody;
-use super::routes::MiddlewareState;
+use super::routes::Terms;
 use crate::access::{AccessError, Digest, Token, TokenId, TokenRole, Tokens};
 use crate::application::TokenSource;
 use crate::groups::scope;
@@ -57,54 +55,39 @@ pub struct Grant(pub(crate) Option<Arc<Token>>);
 /// The node, for a client that may change the cluster.
 pub(super) struct Admin(pub(super) Node<()>);
 
-/// Rejects a request without a sufficient token, before its body is read.
-pub(super) async fn authorize(
-    State(gate): State<MiddlewareState>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let (app, terms) = (&gate.app, gate.terms(&request));
-    // First, or a client of another cluster would take its token for revoked, or follow a log-only node to this cluster's leader.
-    if let Err(error) = check_cluster(&request, app) {
-        return error.into_response();
+/// Returns the refusal of a request without a sufficient token, before its body is read. Otherwise the request gets its [`Grant`].
+///
+/// Each step that asks another node is rare, and has a large future. In a box, it leaves that of each request small.
+pub(super) async fn authorize(app: &App, terms: &Terms, request: &mut Request) -> Option<Response> {
+    let role = terms.role?;
+    if app.node.is_log_only() && app.node.cluster_id().is_some() {
+        let refusal = Box::pin(delegate(app, request.uri().path(), request.headers())).await.err()?;
+        return Some(app.with_leader(refusal.into_response()));
     }
-    if let Some(role) = terms.role {
-        // It does not know the tokens of the cluster.
-        if app.node.is_log_only() && app.node.cluster_id().is_some() {
-            // Every token may read these. `member replace` asks for the status of the new node, also when it is repeated.
-            if !["/metrics", "/v1/status"].contains(&request.uri().path()) {
-                return app.with_leader(ApiError::from(ReadError::LogOnly).into_response());
-            }
-            return match app.delegated.admit(&app.node, presented(request.headers())).await {
-                Ok(()) => next.run(request).await,
-                Err(error) => app.with_leader(error.into_response()),
-            };
-        }
-        let mut admitted = app.authorizer.admit(app, request.headers(), role).await;
-        if terms.is_checked_once
-            && let Ok(grant) = &admitted
-            && let Err(error) = app.authorizer.confirm(app, request.headers(), grant, terms.is_read).await
-        {
-            admitted = Err(error);
-        }
-        match admitted {
-            Ok(Grant(None)) if !terms.is_served_locked && app.authorizer.is_locked.load(Ordering::SeqCst) => {
-                return ApiError::locked().into_response();
-            }
-            Ok(grant) => {
-                if let Err(error) = check_prefix(app, &grant, &request) {
-                    return ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response();
-                }
-                // The extractor `Admin` also runs before the body is read.
-                if terms.is_checked_once || role == TokenRole::Admin {
-                    request = request.map(|body| RevocableBody::body(body, app, &grant));
-                }
-                request.extensions_mut().insert(grant)
-            }
-            Err(error) => return error.into_response(),
-        };
+
+    let grant = match app.authorizer.grant(app, terms, role, request.headers()).await {
+        Ok(grant) => grant,
+        Err(error) => return Some(error.into_response()),
+    };
+    if let Err(error) = check_prefix(app, &grant, request) {
+        return Some(ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response());
     }
-    next.run(request).await
+
+    // The extractor `Admin` also runs before the body is read.
+    if terms.is_checked_once || role == TokenRole::Admin {
+        *request.body_mut() = RevocableBody::body(std::mem::take(request.body_mut()), app, &grant);
+    }
+    request.extensions_mut().insert(grant);
+    None
+}
+
+/// Authorizes a request to a log-only node, which does not know the tokens of the cluster.
+async fn delegate(app: &App, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+    // Every token may read these. `member replace` asks for the status of the new node, also when it is repeated.
+    if !["/metrics", "/v1/status"].contains(&path) {
+        return Err(ReadError::LogOnly.into());
+    }
+    app.delegated.admit(&app.node, presented(headers)).await
 }
 
 /// Checks the prefix of a token, unless the application does.
@@ -141,6 +124,23 @@ impl Authorizer {
         (self.tokens)()
     }
 
+    async fn grant(
+        &self,
+        app: &App,
+        terms: &Terms,
+        role: TokenRole,
+        headers: &HeaderMap,
+    ) -> Result<Grant, ApiError> {
+        let grant = self.admit(app, headers, role).await?;
+        if terms.is_checked_once {
+            self.confirm(app, headers, &grant, terms.is_read).await?;
+        }
+        if grant.0.is_none() && !terms.is_served_locked && self.is_locked.load(Ordering::SeqCst) {
+            return Err(ApiError::locked());
+        }
+        Ok(grant)
+    }
+
     async fn admit(&self, app: &App, headers: &HeaderMap, role: TokenRole) -> Result<Grant, ApiError> {
         let Some(digest) = presented(headers) else {
             self.tokens().of_client(None)?;
@@ -151,7 +151,7 @@ impl Authorizer {
             Some(token) => Grant(Some(token)),
             // A cluster without tokens ignores those of its clients.
             None if role != TokenRole::Admin && has_lease(app) && self.tokens().is_empty() => Grant(None),
-            None => self.ask(&app.node, &digest).await?,
+            None => Box::pin(self.ask(&app.node, &digest)).await?,
         };
         if let Some(token) = &grant.0 {
             // The application checks the prefix later.
@@ -192,15 +192,27 @@ impl Authorizer {
             }
         };
         if !is_current {
-            let node = app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX));
-            if !is_read && app.hosted.has_tokens_in_metadata() && node.relay_confirms_metadata().await {
-                return Ok(self.check(grant)?);
-            }
-            node.read(|()| ()).await?;
-            self.led.fetch_max(term.unwrap_or(0), Ordering::Release);
-            self.has_caught_up.store(true, Ordering::Release);
+            Box::pin(self.catch_up(app, headers, term, is_read)).await?;
         }
         Ok(self.check(grant)?)
+    }
+
+    /// Waits until this node has the newest tokens. `term` is the one in which it leads.
+    async fn catch_up(
+        &self,
+        app: &App,
+        headers: &HeaderMap,
+        term: Option<u64>,
+        is_read: bool,
+    ) -> Result<(), ApiError> {
+        let node = app.node.with_timeout(time_limit(headers)?.unwrap_or(Duration::MAX));
+        if !is_read && app.hosted.has_tokens_in_metadata() && node.relay_confirms_metadata().await {
+            return Ok(());
+        }
+        node.read(|()| ()).await?;
+        self.led.fetch_max(term.unwrap_or(0), Ordering::Release);
+        self.has_caught_up.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Looks for a token in the newest state. It may have been created a moment ago, on another node.

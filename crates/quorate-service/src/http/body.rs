@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::BoxError;
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
@@ -17,12 +18,13 @@ use super::memory::Reserved;
 type Next = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 /// Request body that fails if the client stops sending it, or takes too long for all of it.
-pub(super) struct TimedBody {
-    body: Body,
+pub(super) struct TimedBody<B> {
+    body: B,
     timeouts: BodyTimeouts,
     begun: Instant,
-    /// Ends when the client has sent nothing for too long, or when the time for the whole body is over.
-    deadline: Pin<Box<Sleep>>,
+    /// Ends when the client has sent nothing for too long, or when the time for the whole body is over. It exists only while a
+    /// reader waits, because most bodies arrive with their head.
+    deadline: Option<Pin<Box<Sleep>>>,
     has_rest: Arc<AtomicBool>,
 }
 
@@ -55,17 +57,21 @@ struct UnwrittenBytes {
     _memory: Arc<Reserved>,
 }
 
-impl TimedBody {
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static> TimedBody<B> {
     /// `has_rest` is true until the body was read to its end.
-    pub(super) fn body(body: Body, timeouts: BodyTimeouts, has_rest: &Arc<AtomicBool>) -> Body {
+    pub(super) fn body(body: B, timeouts: BodyTimeouts, has_rest: &Arc<AtomicBool>) -> Body {
         let is_complete = body.is_end_stream();
         has_rest.store(!is_complete, Ordering::Relaxed);
         if is_complete {
-            body
+            Body::new(body)
         } else {
-            let begun = Instant::now();
-            let deadline = Box::pin(sleep_until(timeouts.deadline(begun)));
-            Body::new(Self { body, timeouts, begun, deadline, has_rest: has_rest.clone() })
+            Body::new(Self {
+                body,
+                timeouts,
+                begun: Instant::now(),
+                deadline: None,
+                has_rest: has_rest.clone(),
+            })
         }
     }
 }
@@ -96,7 +102,7 @@ impl ReservedBody {
     }
 }
 
-impl HttpBody for TimedBody {
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for TimedBody<B> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -108,11 +114,16 @@ impl HttpBody for TimedBody {
             if matches!(next, Poll::Ready(None)) || self.body.is_end_stream() {
                 self.has_rest.store(false, Ordering::Relaxed);
             }
-            let deadline = self.timeouts.deadline(self.begun);
-            self.deadline.as_mut().reset(deadline);
-            return next;
+            self.deadline = None;
+            return next.map_err(|error| axum::Error::new(error.into()));
         }
-        ready!(self.deadline.as_mut().poll(context));
+
+        let (timeouts, begun) = (self.timeouts, self.begun);
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep_until(timeouts.deadline(begun))));
+        // A frame that came too late is dropped, so nothing may follow it but the error.
+        if !is_late {
+            ready!(deadline.as_mut().poll(context));
+        }
         let error = if self.begun.elapsed() >= upload_max {
             format!("the client took longer than {} s to send the request", upload_max.as_secs())
         } else {

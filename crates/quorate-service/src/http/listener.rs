@@ -9,15 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
-use hyper::service::{Service as _, service_fn};
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use quorate_host::{Duplex, Listener};
 use quorate_node::tls::ServerTls;
 use tokio::io::{
@@ -26,6 +24,7 @@ use tokio::io::{
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep, timeout};
+use tower_service::Service as _;
 
 use super::body::{BodyTimeouts, TimedBody};
 use super::error::ApiError;
@@ -254,10 +253,11 @@ async fn answer(
     let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
         turn.fetch_add(1, Ordering::Relaxed);
         request.extensions_mut().insert(client);
-        let (routes, has_rest, turn) = (routes.of(&request, is_served), has_rest.clone(), turn.clone());
+        let request = request.map(|body| TimedBody::body(body, timeouts, has_rest));
+        let handled = routes.of(&request, is_served).call(request);
+        let turn = turn.clone();
         async move {
-            let request = request.map(|body| TimedBody::body(Body::new(body), timeouts, &has_rest));
-            let mut response = TowerToHyperService::new(routes).call(request).await?;
+            let mut response = handled.await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
             complete_head(&mut response, has_rest);
             // The rest of a body is not the head of another request.
@@ -317,11 +317,17 @@ struct ClientConnection {
     /// head of a request.
     turn: Arc<AtomicU64>,
     head_max: Duration,
-    /// Runs while a head arrives in this turn.
-    head: Option<(u64, Pin<Box<Sleep>>)>,
+    /// The head that has begun to arrive.
+    head: Option<ArrivingHead>,
     head_size: HeadSize,
     url_advice: &'static str,
     pace: ClientPace,
+}
+
+struct ArrivingHead {
+    turn: u64,
+    /// Starts when the connection first waits for the rest. Most heads arrive in one piece, and need no timer.
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl ClientConnection {
@@ -350,15 +356,15 @@ impl ClientConnection {
     /// Returns the result of a read, or an error if the client takes too long for the head of a request.
     fn arrived(&mut self, context: &mut Context<'_>, result: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
         let turn = self.turn.load(Ordering::Relaxed);
-        self.head.take_if(|(begun, _)| *begun != turn);
+        self.head.take_if(|head| head.turn != turn);
         if turn % 2 == 1 {
             return result;
         }
         if result.is_ready() {
-            let head_max = self.head_max;
-            self.head.get_or_insert_with(|| (turn, Box::pin(sleep(head_max))));
-        } else if let Some((_, head)) = &mut self.head {
-            return head.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
+            self.head.get_or_insert(ArrivingHead { turn, deadline: None });
+        } else if let Some(head) = &mut self.head {
+            let deadline = head.deadline.get_or_insert_with(|| Box::pin(sleep(self.head_max)));
+            return deadline.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
         result
     }

@@ -4,19 +4,17 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::handler::Handler as _;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodFilter, get, on};
+use axum::routing::{MethodFilter, any, get, on};
 use quorate_node::show::escaped;
 use quorate_node::{Alarm, Role};
 
-use super::admit::{admit, count};
 use super::app::App;
-use super::authorize::{authorize, may_see_details};
+use super::authorize::may_see_details;
 use super::error::ApiError;
-use super::nested::route_of;
+use super::gate::{Admission, Gate};
 use super::query::Params;
 use super::{admin, backup, groups, idempotency, metrics, page};
 use crate::access::TokenRole;
@@ -54,13 +52,6 @@ pub struct Terms {
     pub is_read: bool,
     /// Memory to reserve for a stream, in bytes: the piece that it prepares.
     pub piece_bytes: usize,
-}
-
-/// The state of the layers in front of some routes.
-#[derive(Clone)]
-pub(super) struct MiddlewareState {
-    pub(super) app: App,
-    table: TermsTable,
 }
 
 /// Returns the terms for a method and a route. The route is empty if no path has matched exactly.
@@ -101,12 +92,6 @@ impl Terms {
     }
 }
 
-impl MiddlewareState {
-    pub(super) fn terms(&self, request: &Request) -> Terms {
-        (self.table)(request.method(), route_of(request))
-    }
-}
-
 pub(super) fn router(app: App) -> Router {
     let without_parameters = Router::new()
         .nest("/v1/admin", admin::routes())
@@ -118,18 +103,14 @@ pub(super) fn router(app: App) -> Router {
         .route("/v1/status", get(admin::status))
         .route("/v1/quorum", get(admin::quorum))
         .merge(strict(without_parameters, &app));
+    let waived = |table| Gate { app: app.clone(), table, admission: Admission::Waived };
     let metrics = Router::new()
-        .route("/metrics", get(metrics::render).layer(from_fn_with_state(app.clone(), count)))
+        .route("/metrics", get(metrics::render))
         .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(
-            MiddlewareState { app: app.clone(), table: Terms::of_operators },
-            authorize,
-        ));
+        .layer(waived(Terms::of_operators as TermsTable));
     // An unknown path needs any token.
-    let unknown = MiddlewareState {
-        app: app.clone(),
-        table: |method, _| Terms { is_checked_once: false, ..Terms::new(method, Some(TokenRole::Read)) },
-    };
+    let unknown =
+        waived(|method, _| Terms { is_checked_once: false, ..Terms::new(method, Some(TokenRole::Read)) });
     guard(admitted, &app, Terms::of_operators)
         .merge(metrics)
         .merge(files(app.profile))
@@ -138,29 +119,20 @@ pub(super) fn router(app: App) -> Router {
         // The request of HAProxy's `option httpchk` without arguments.
         .route("/", axum::routing::options(readyz))
         .merge(app.hosted.routes(&app).with_state(()))
-        .fallback(no_route.layer(from_fn_with_state(unknown, authorize)))
+        .fallback(any(no_route).layer(unknown))
         .method_not_allowed_fallback(no_method)
         .with_state(app)
 }
 
 /// Puts the check of tokens and the admission in front of routes.
 pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, table: TermsTable) -> Router<S> {
-    let gate = MiddlewareState { app: app.clone(), table };
-    routes
-        .layer(from_fn_with_state(gate.clone(), admit))
-        .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(gate, authorize))
+    let gate = Gate { app: app.clone(), table, admission: Admission::Required };
+    routes.method_not_allowed_fallback(no_method).layer(gate)
 }
 
 /// Puts the admission in front of routes that need no token.
 pub(crate) fn public(routes: Router, app: &App) -> Router {
-    routes.layer(from_fn_with_state(
-        MiddlewareState {
-            app: app.clone(),
-            table: |method, _| Terms { may_raise_limit: true, ..Terms::new(method, None) },
-        },
-        admit,
-    ))
+    guard(routes, app, |method, _| Terms { may_raise_limit: true, ..Terms::new(method, None) })
 }
 
 /// For routes that take JSON: rejects query parameters, and conditional headers in a POST.
