@@ -30,6 +30,12 @@ use self::tree::Tree;
 /// Minimum size of deleted rows that is worth a write and a merge, in bytes.
 pub(crate) const FREED_MIN: u64 = 32 * 1024;
 
+/// What a row takes in a file beside its key, its value and the index, in bytes, about.
+pub(crate) const ROW_BYTES: usize = 16;
+
+/// Size of a block of rows, and of a part of the index, in bytes.
+const BLOCK_BYTES: usize = 4096;
+
 /// How a store is used. It must be the same at each opening.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layout {
@@ -189,6 +195,14 @@ impl Garbage {
     fn around(&self, name: &[u8]) -> Option<&Names> {
         self.after(name).next().filter(|span| *span.start <= *name)
     }
+}
+
+/// What a row takes in a file beside its value, in bytes, about. That is also the size of its tombstone.
+///
+/// Both levels of the index repeat the last key of each block below them. So a key that fills a block is stored three times.
+pub fn stored_key_bytes(key: &[u8]) -> usize {
+    let index_bytes = 2 * key.len() * key.len().min(BLOCK_BYTES) / BLOCK_BYTES;
+    key.len() + index_bytes + ROW_BYTES
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> io::Error {

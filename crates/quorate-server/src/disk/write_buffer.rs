@@ -13,6 +13,7 @@ use quorate_node::RaftMetadataChanges;
 use quorate_tables::engine::Store;
 use quorate_tables::engine::gaps::{Gaps, KeySpan};
 use quorate_tables::engine::scheduler::{Backend, Scheduler, Shared};
+use quorate_tables::engine::stored_key_bytes;
 
 use crate::budget::Buffer;
 use crate::disk::key_cache::KeyCache;
@@ -414,10 +415,10 @@ impl ExistingKey {
 }
 
 impl AppliedBatch {
-    /// The size of the deleted keys, in bytes.
+    /// The size of its deletions in a file, in bytes.
     fn tombstone_bytes(&self) -> u64 {
         let deleted = self.changes.iter().filter(|change| change.value.is_none());
-        deleted.map(|change| change.key.len() as u64).sum()
+        deleted.map(|change| stored_key_bytes(change.key.as_bytes()) as u64).sum()
     }
 
     /// The size that this counts, in bytes.

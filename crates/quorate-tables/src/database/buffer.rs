@@ -13,7 +13,9 @@ use rustix::io::Errno;
 use super::directory::{self, Directory, Sizes, SlotRecord};
 use crate::engine::gaps::Gaps;
 use crate::engine::scheduler::Backend;
-use crate::engine::{FREED_MIN, Layers, Loss, Slice, Store, is_damage, is_device_error, is_lack_of_space};
+use crate::engine::{
+    FREED_MIN, Layers, Loss, Slice, Store, is_damage, is_device_error, is_lack_of_space, stored_key_bytes,
+};
 
 /// What a change takes in memory beyond its size in a file, in bytes.
 const CHANGE_BYTES: usize = 112;
@@ -110,7 +112,7 @@ pub(super) struct SlotFiles {
 
 impl Changes {
     pub(super) fn insert(&mut self, key: Key, value: Option<Slice>) {
-        let fixed = directory::stored_key_bytes(&key) + CHANGE_BYTES;
+        let fixed = stored_key_bytes(&key) + CHANGE_BYTES;
         self.bytes += fixed + value_bytes(&value);
         if let Some(replaced) = self.rows.insert(key, value) {
             self.bytes -= fixed + value_bytes(&replaced);
@@ -133,7 +135,7 @@ impl Changes {
     /// The size of their deletions in a file.
     pub(super) fn tombstone_bytes(&self) -> u64 {
         let deleted = self.rows.iter().filter(|(_, value)| value.is_none());
-        deleted.map(|(key, _)| directory::stored_key_bytes(key) as u64).sum()
+        deleted.map(|(key, _)| stored_key_bytes(key) as u64).sum()
     }
 }
 

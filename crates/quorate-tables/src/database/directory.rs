@@ -26,12 +26,8 @@ pub(super) const NAME: &[u8] = &[0];
 /// Size of the number before a key, in bytes.
 pub(super) const NUMBER_BYTES: usize = size_of::<u64>();
 
-/// What a row takes in a file beside its key, its value and the index, and what an intact slot takes in the directory, in bytes, about.
-pub(super) const ROW_BYTES: usize = 16;
+/// What an intact slot takes in the directory, in bytes, about.
 pub(super) const RECORD_BYTES: usize = 32;
-
-/// Size of a block of rows, and of a part of the index, in bytes.
-const BLOCK_BYTES: usize = 4096;
 
 const LOST: &str = "the state is damaged: a block of its rows is lost";
 pub(super) const UNREADABLE: &str = "the state is damaged: the disk cannot read a block of its rows";
@@ -185,14 +181,6 @@ impl Health {
         let lost = self.lost.lock().clone().unwrap_or_default();
         if intersection(lost, names()).is_empty() { Ok(()) } else { Err(invalid(LOST)) }
     }
-}
-
-/// What a row takes in a file beside its value, in bytes, about. That is also the size of its tombstone.
-///
-/// Both levels of the index repeat the last key of each block below them. So a key that fills a block is stored three times.
-pub(super) fn stored_key_bytes(key: &[u8]) -> usize {
-    let index_bytes = 2 * key.len() * key.len().min(BLOCK_BYTES) / BLOCK_BYTES;
-    key.len() + index_bytes + ROW_BYTES
 }
 
 /// The name of a row in the files.

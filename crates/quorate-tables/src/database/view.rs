@@ -8,8 +8,9 @@ use quorate_node::fleet::Slot;
 use quorate_rt::nonpoison::Mutex;
 
 use super::buffer::{Changes, Commit, Key, SharedGaps, SlotSnapshot};
-use super::directory::{self, ROW_BYTES, Sizes};
+use super::directory::{self, Sizes};
 use super::{Database, Section, Slice, SlotRows};
+use crate::engine::ROW_BYTES;
 use crate::engine::{invalid, is_damage, is_device_error};
 
 /// Maximum sizes of a name and of a value, in bytes. The tree panics at 64 KiB and at 4 GiB.
