@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 pub(crate) const COMMIT_TIMEOUTS: u32 = 40;
 /// Time without a commit after which a node explains that.
 pub(crate) const EXPLAIN_TIMEOUTS: u32 = 20;
+/// Time for which a leader is observed beside a preferred voter that is unfit.
+pub(crate) const PREFERRED_TIMEOUTS: u32 = 20;
 /// Number of writes in a row that must commit.
 pub(crate) const STREAK: u32 = 4;
 /// Size of a value: several packets.

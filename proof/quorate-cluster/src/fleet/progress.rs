@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use quorate_node::fleet::{GroupId, Placement};
+use quorate_node::fleet::{GroupId, GroupStatus, Placement};
+use tokio::time::sleep;
 
 use crate::faults::LookupFault;
 use crate::fleet::checks::{answer, settled_groups, unless, within};
@@ -12,8 +13,10 @@ use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
 use crate::fleet::program::{Machine, machine_of, renamed};
 use crate::fleet::record::{self, count};
-use crate::progress::{COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum};
-use crate::promise::{Promise, Verdict};
+use crate::progress::{
+    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, PREFERRED_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum,
+};
+use crate::promise::{Promise, Verdict, ensure};
 
 /// The default maximum election timeout.
 const ELECTION_MAX: Duration = Duration::from_secs(1);
@@ -33,14 +36,55 @@ impl Play<'_> {
     async fn progress_of(&self, group: GroupId, placed: &Placement) -> Verdict {
         let healthy = Vec::from_iter(&placed.voters & &self.cluster.healthy());
         let working = in_working_quorum(&healthy, is_broken, |some| some.len() * 2 > placed.voters.len());
+        let term_to_keep = self.term_to_keep(group, placed, &working).await;
         let commits = async || self.commits(group, placed, &working).await;
         if within(ELECTION_MAX * COMMIT_TIMEOUTS, Promise::Commits, commits).await? {
             count("progress: groups that committed", 1);
+            if let Some(term) = term_to_keep {
+                self.keeps_term(group, &working, term).await?;
+            }
         } else if !healthy.is_empty() {
             let explains = async || self.commits_or_explains(group, &healthy).await;
             within(ELECTION_MAX * EXPLAIN_TIMEOUTS, Promise::Explains, explains).await?;
         }
         Ok(())
+    }
+
+    /// The term of a group that must keep its leader, because the preferred voter has a slow disk. That voter would lose the election
+    /// after each transfer. `None` if any other fault may cause elections.
+    async fn term_to_keep(
+        &self,
+        group: GroupId,
+        placed: &Placement,
+        working: &BTreeSet<Machine>,
+    ) -> Option<u64> {
+        let sync_time = |node: &Machine| record::faults(|faults| faults.of(*node).sync_time);
+        let preferred = placed.preferred.filter(|node| sync_time(node) >= ELECTION_MAX)?;
+        let mut others = placed.voters.iter().filter(|node| **node != preferred);
+        let is_only_fault = *working == placed.voters
+            && placed.copies.is_none()
+            && others.all(|node| sync_time(node) < ELECTION_MAX / 10)
+            && record::faults(|faults| faults.lag.is_zero() && faults.bandwidth == 0);
+        if !is_only_fault {
+            return None;
+        }
+
+        let newest = self.newest_status(group, working).await?;
+        (machine_of(newest.leader?) != preferred).then_some(newest.term)
+    }
+
+    async fn keeps_term(&self, group: GroupId, voters: &BTreeSet<Machine>, term: u64) -> Verdict {
+        sleep(ELECTION_MAX * PREFERRED_TIMEOUTS).await;
+        let now = self.newest_status(group, voters).await.map_or(term, |status| status.term);
+        count("progress: groups beside a slow preferred voter", 1);
+        ensure(now == term, Promise::HandsOver, || {
+            format!("the preferred voter is slow, and the term goes from {term} to {now}")
+        })
+    }
+
+    async fn newest_status(&self, group: GroupId, voters: &BTreeSet<Machine>) -> Option<GroupStatus> {
+        let statuses = join_all(voters.iter().map(|node| self.group_status(*node, group))).await;
+        statuses.into_iter().flatten().max_by_key(|status| status.term)
     }
 
     /// Writes through each voter of a working quorum. `false` if the promise does not cover this group.

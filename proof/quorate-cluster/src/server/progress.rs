@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::faults::LookupFault;
-use crate::progress::{COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum};
+use crate::progress::{
+    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, PREFERRED_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum,
+};
 use crate::promise::{Trouble, fail};
 use crate::server::http::{Request, Response, Silence};
 use crate::server::machine::FreeSpace;
@@ -14,8 +16,6 @@ use crate::server::world::{BULK_PER_TIMEOUT, World};
 
 /// Time for one write.
 const WRITE_TIMEOUTS: u32 = 3;
-/// Time for which a leader is observed beside a preferred voter that is unfit.
-const PREFERRED_TIMEOUTS: u32 = 20;
 
 /// The latest writes through one node.
 #[derive(Default)]
