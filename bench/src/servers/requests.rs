@@ -15,6 +15,10 @@ use crate::{bare, etcd, quorate};
 
 pub const VALUE_BYTES: usize = 256;
 const LARGE_VALUE_BYTES: usize = 100_000;
+
+/// Number of keys that small puts change. With few, a state on disk would only replace them in its write buffer.
+const WRITTEN_KEYS: u64 = 1_000_000;
+/// The same for the other operations.
 const KEYS: u64 = 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -123,9 +127,10 @@ async fn keep_requesting(
     value: Bytes,
     end: End,
 ) -> Vec<Duration> {
+    let keys = if operation == Operation::Put { WRITTEN_KEYS } else { KEYS };
     let mut latencies = Vec::new();
     while !end.reached(latencies.len() as u64) {
-        let key = key(number * 31 + latencies.len() as u64);
+        let key = key((number * 3907 + latencies.len() as u64) % keys);
         let begun = Instant::now();
         match operation {
             Operation::Read => assert_eq!(client.get(key).await, value.len()),
@@ -137,5 +142,5 @@ async fn keep_requesting(
 }
 
 fn key(number: u64) -> String {
-    format!("bench/{:08}", number % KEYS)
+    format!("bench/{number:08}")
 }
