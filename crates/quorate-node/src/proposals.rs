@@ -338,7 +338,7 @@ impl Proposals {
 
         let commands = || open.iter().map(|proposal| proposal.command.clone());
         let here = |within| async move {
-            let outcomes = self.propose_many_here(commands().map(Ok).collect(), None, within).await?;
+            let outcomes = self.propose_many_here(commands().map(Ok).collect(), None, None, within).await?;
             merge_redirects(outcomes)
         };
         let there = |id, member, within| async move {

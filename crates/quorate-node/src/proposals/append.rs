@@ -30,7 +30,7 @@ pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 const LARGE_BYTES: usize = 16 * 1024;
 
 /// Maximum size of a command that does not wait behind larger ones, such as the renewal of an application's lease, in bytes.
-const TINY_BYTES_MAX: usize = 256;
+pub(super) const TINY_BYTES_MAX: usize = 256;
 
 /// Maximum size of the responses in one message to a peer, in bytes. The rest of the message is for errors.
 const FORWARDED_RESPONSE_BYTES_MAX: usize = quorate_grpc::MESSAGE_SIZE_MAX - 256 * 1024;
@@ -43,7 +43,7 @@ impl Proposals {
         check_each(&mut commands, |command| self.check_of_peer(command));
         let within = self.check_types(&mut commands, within).await;
 
-        let outcomes = self.propose_many_here(commands, None, within).await;
+        let outcomes = self.propose_many_here(commands, None, None, within).await;
         // A batch is answered command by command: its sender accepts nothing else.
         let mut outcomes = outcomes.unwrap_or_else(|redirect| vec![Err(redirect); number]);
         fit_into_message(&mut outcomes);
@@ -71,24 +71,26 @@ impl Proposals {
         leader: Option<LeaderId>,
         within: Duration,
     ) -> Result<Proposed, Redirect> {
-        let mut outcomes = self.propose_many_here(vec![Ok(command)], leader, within).await?;
+        let mut outcomes = self.propose_many_here(vec![Ok(command)], leader, None, within).await?;
         outcomes.pop().unwrap_or_else(|| Ok(Err(OutcomeUnknown::LeaderChanged.into())))
     }
 
     /// Writes commands to the log of this node in one step, in order, and waits until they are applied. Each has its own result.
     ///
-    /// It proposes none of them if this node does not lead, or does not lead as `leader`, if that is given.
+    /// It proposes none of them if this node does not lead, or does not lead as `leader`, if that is given. `slot` is given if the
+    /// commands have entered the window already.
     pub(super) async fn propose_many_here(
         &self,
         mut commands: Vec<Checked>,
         leader: Option<LeaderId>,
+        slot: Option<WindowSlot>,
         within: Duration,
     ) -> Result<Outcomes, Redirect> {
         let started = Instant::now();
         let left = || within.saturating_sub(started.elapsed());
 
         let repeated = self.take_repeated(&mut commands);
-        let mut outcomes = self.write(commands, leader, left, within).await?;
+        let mut outcomes = self.write(commands, leader, slot, left, within).await?;
 
         for (position, command) in repeated {
             if let Some(outcome) = outcomes.get_mut(position) {
@@ -119,6 +121,7 @@ impl Proposals {
         &self,
         mut commands: Vec<Checked>,
         leader: Option<LeaderId>,
+        slot: Option<WindowSlot>,
         left: impl Fn() -> Duration,
         within: Duration,
     ) -> Result<Outcomes, Redirect> {
@@ -129,7 +132,10 @@ impl Proposals {
             return Ok(refusals.map(|refusal| Ok(Err(refusal))).collect());
         }
 
-        let slot = self.enter_window(&mut commands, within).await?;
+        let slot = match slot {
+            Some(slot) => Some(slot),
+            None => self.enter_window(&mut commands, within).await?,
+        };
         let permit = self.check_space(&mut commands, permit, left()).await;
         if commands.iter().flatten().any(|command| command.stamp().is_some()) {
             Box::pin(self.stamp(&mut commands, left())).await?;

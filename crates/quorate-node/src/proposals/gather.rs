@@ -4,27 +4,28 @@
 //! It then proposes all of them in one step. The protocol's thread wakes only that task, which wakes the callers. No timer delays a batch.
 //! The first caller cannot do this work itself: if it were not polled any more, it would block the others.
 //!
-//! A command goes alone if it is large or urgent, or while other commands wait for the window. It then has its own place in that queue,
-//! and leaves the queue when its caller gives up.
+//! A shared batch never waits for the window or for disk space. If it does not fit at once, each caller proposes its command alone. It
+//! then has its own place in the queue and its own refusal, and its command stays out of the log if it gives up.
 
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::rt::nonpoison::Mutex;
+use tokio::runtime::{self, Handle};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::timeout;
 
+use super::append::TINY_BYTES_MAX;
 use crate::api::error::OutcomeUnknown;
 use crate::cluster::messages::{Proposed, Redirect};
 use crate::proposals::Proposals;
 use crate::state::application::command::LogCommand;
 use crate::state::records::replicated_metadata::SMALL_BYTES_MAX;
+use crate::state::records::window::{BatchSize, WindowSlot};
 
-/// Maximum number of commands in a batch. The window may exceed its limit by that many.
+/// Maximum number of commands in a batch.
 const COMMANDS_MAX: usize = 64;
 
 type Outcome = Result<Proposed, Redirect>;
@@ -33,14 +34,23 @@ type Outcome = Result<Proposed, Redirect>;
 pub(super) struct SharedBatch {
     terms: BatchTerms,
     /// `None` once the task has taken them.
-    callers: Mutex<Option<Vec<(LogCommand, oneshot::Sender<Outcome>)>>>,
+    callers: Mutex<Option<Vec<Caller>>>,
 }
 
-/// What the leader decides for a whole batch, so its commands must agree on it.
+struct Caller {
+    command: LogCommand,
+    /// Gets `None` if the batch does not fit.
+    reply: oneshot::Sender<Option<Outcome>>,
+}
+
+/// What holds for a whole batch, so its commands must agree on it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct BatchTerms {
     within: Duration,
+    is_tiny: bool,
     needs_stamp: bool,
+    /// It runs the task. A runtime that blocks must not delay the callers of another one.
+    runtime: runtime::Id,
 }
 
 impl Proposals {
@@ -50,33 +60,32 @@ impl Proposals {
         command: &LogCommand,
         within: Duration,
     ) -> Outcome {
-        if !self.may_share(command) {
-            return Box::pin(self.propose_here(command.clone(), None, within)).await;
-        }
-
-        let unknown = match timeout(within, self.join_batch(command, within)).await {
-            Ok(Ok(outcome)) => return outcome,
-            // The runtime of the task has ended. The caller looks its result up, as after a change of the leader.
-            Ok(Err(_)) => OutcomeUnknown::LeaderChanged,
-            Err(_) => OutcomeUnknown::Timeout { waited: within },
-        };
-        Ok(Err(unknown.into()))
-    }
-
-    fn may_share(&self, command: &LogCommand) -> bool {
         let (in_flight, _) = self.in_flight.usage();
-        let windows = [&self.window, &self.small_window, &self.tiny_window];
-        in_flight > 1
-            && command.payload.len() <= SMALL_BYTES_MAX
-            && !command.is_urgent()
-            && !windows.iter().any(|window| window.has_queue())
+        if in_flight > 1 && command.payload.len() <= SMALL_BYTES_MAX && !command.is_urgent() {
+            match self.join_batch(command, within).await {
+                Ok(Some(outcome)) => return outcome,
+                Ok(None) => {}
+                // The task has ended with its runtime. The caller looks its result up, as after a change of the leader.
+                Err(_) => return Ok(Err(OutcomeUnknown::LeaderChanged.into())),
+            }
+        }
+        Box::pin(self.propose_here(command.clone(), None, within)).await
     }
 
     /// Adds a command to the newest batch if that takes it, or else to a new one.
-    fn join_batch(self: &Arc<Self>, command: &LogCommand, within: Duration) -> oneshot::Receiver<Outcome> {
-        let terms = BatchTerms { within, needs_stamp: command.stamp().is_some() };
+    fn join_batch(
+        self: &Arc<Self>,
+        command: &LogCommand,
+        within: Duration,
+    ) -> oneshot::Receiver<Option<Outcome>> {
+        let terms = BatchTerms {
+            within,
+            is_tiny: command.payload.len() <= TINY_BYTES_MAX,
+            needs_stamp: command.stamp().is_some(),
+            runtime: Handle::current().id(),
+        };
         let (reply, outcome) = oneshot::channel();
-        let caller = (command.clone(), reply);
+        let caller = Caller { command: command.clone(), reply };
 
         let mut newest = self.newest_batch.lock();
         if let Some(batch) = newest.upgrade()
@@ -95,26 +104,46 @@ impl Proposals {
         outcome
     }
 
+    /// The task of a batch. A reply fails only if its caller has given up.
     async fn propose_batch(self: Arc<Self>, batch: Arc<SharedBatch>) {
         yield_now().await;
-        let callers = take(&mut *batch.callers.lock()).into_iter().flatten();
-        let waiting = callers.filter(|(_, reply)| !reply.is_closed());
-        let (commands, replies): (Vec<_>, Vec<_>) =
-            waiting.map(|(command, reply)| (Ok(command), reply)).unzip();
+        let mut callers = batch.callers.lock().take().unwrap_or_default();
+        callers.retain(|caller| !caller.reply.is_closed());
 
-        let outcomes = self.propose_many_here(commands, None, batch.terms.within).await;
+        let Some(slot) = self.enter_at_once(&callers, batch.terms) else {
+            for caller in callers {
+                let _ = caller.reply.send(None);
+            }
+            return;
+        };
+
+        let (commands, replies): (Vec<_>, Vec<_>) =
+            callers.into_iter().map(|caller| (Ok(caller.command), caller.reply)).unzip();
+        let outcomes = self.propose_many_here(commands, None, Some(slot), batch.terms.within).await;
         let outcomes = outcomes.unwrap_or_else(|redirect| vec![Err(redirect); replies.len()]);
         for (reply, outcome) in replies.into_iter().zip(outcomes) {
-            // Ignore callers that gave up.
-            let _ = reply.send(outcome);
+            let _ = reply.send(Some(outcome));
         }
+    }
+
+    /// Enters the window that each of the commands would enter alone, if it and the disk have room for all of them.
+    fn enter_at_once(&self, callers: &[Caller], terms: BatchTerms) -> Option<WindowSlot> {
+        let bytes = callers.iter().map(|caller| caller.command.payload.len()).sum();
+        let (_, proposed_bytes) = self.proposed.usage();
+        if callers.is_empty() || !self.space.has_room((proposed_bytes + bytes) as u64) {
+            return None;
+        }
+
+        let window = if terms.is_tiny { &self.tiny_window } else { &self.small_window };
+        window.try_enter_whole(BatchSize { commands: callers.len(), bytes }, terms.within)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use futures_util::future::{BoxFuture, join_all};
+    use futures_util::future::{BoxFuture, join, join_all};
+    use tokio::time::timeout;
 
     use super::*;
     use crate::test_group::{LONG, TestGroup, run};
@@ -152,6 +181,21 @@ mod tests {
             assert_eq!(gathered(&leader), 3);
             drop(gone);
             assert_eq!(*last.await.unwrap().bytes, [1 + 2 + 8]);
+        });
+    }
+
+    #[test]
+    fn the_callers_of_a_batch_that_does_not_fit_wait_and_leave_one_by_one() {
+        run(async |_| {
+            let [leader] = TestGroup::voters().await;
+            let full = leader.proposals.tiny_window.add(64 << 20);
+            let [mut first, gone, mut last] = [1, 2, 4].map(|number| begin(&leader, number));
+            let waits = timeout(Duration::from_secs(1), join(&mut first, &mut last)).await;
+            assert!(waits.is_err());
+
+            drop((gone, full));
+            let (_, last) = join(first, last).await;
+            assert_eq!(*last.unwrap().bytes, [1 + 4]);
         });
     }
 }

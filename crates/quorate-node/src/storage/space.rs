@@ -304,6 +304,11 @@ impl Space {
             && !self.is_unstored()
     }
 
+    /// Whether any command is admitted at once. `in_flight` are the bytes of all proposals in flight, including that one.
+    pub(crate) fn has_room(&self, in_flight: u64) -> bool {
+        self.memory.admits() && !self.is_quorum_full() && self.fits(in_flight, RESERVED_BYTES)
+    }
+
     /// Admits a command on the leader. `in_flight` returns the bytes of all proposals in flight, including this one. If
     /// there is no space, this waits while a snapshot may free some.
     pub(crate) async fn admit(
@@ -312,8 +317,7 @@ impl Space {
         frees_space: impl Fn() -> bool,
         within: Duration,
     ) -> Result<(), NotAccepted> {
-        let fits =
-            || self.memory.admits() && !self.is_quorum_full() && self.fits(in_flight(), RESERVED_BYTES);
+        let fits = || self.has_room(in_flight());
         if fits()
             || (frees_space() && self.available_bytes_max() >= in_flight().saturating_add(LOG_RECORDS_BYTES))
         {

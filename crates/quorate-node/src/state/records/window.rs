@@ -93,9 +93,13 @@ impl ApplyWindow {
         self.first.try_lock().ok().and_then(|_first| self.take(size, within))
     }
 
-    /// Whether a caller waits for capacity.
-    pub(crate) fn has_queue(&self) -> bool {
-        self.first.try_lock().is_err()
+    /// As [`try_enter`](Self::try_enter), but only if there is capacity for each of the commands.
+    pub(crate) fn try_enter_whole(self: &Arc<Self>, size: BatchSize, within: Duration) -> Option<WindowSlot> {
+        let _first = self.first.try_lock().ok()?;
+        let mut usage = self.usage.lock();
+        let fits = usage.used.commands + size.commands <= usage.commands_max(within)
+            && usage.used.bytes + size.bytes <= usage.bytes_max;
+        fits.then(|| self.slot(&mut usage, size))
     }
 
     fn take(self: &Arc<Self>, mut size: BatchSize, within: Duration) -> Option<WindowSlot> {
