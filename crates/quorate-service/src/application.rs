@@ -174,7 +174,7 @@ pub struct Profile {
     pub url_advice: &'static str,
     /// The end of the error for a condition in a header, on a route that knows none.
     pub condition_advice: &'static str,
-    /// Name and value of a header for all admitted requests.
+    /// Name and value of a header for the response to each request that is authorized and admitted.
     pub header: Option<(&'static str, &'static str)>,
     /// The document for `/openapi.json`.
     pub description: Option<&'static str>,
