@@ -118,7 +118,8 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Time
             return next.map_err(|error| axum::Error::new(error.into()));
         }
 
-        let (timeouts, begun) = (self.timeouts, self.begun);
+        let timeouts = self.timeouts;
+        let begun = self.begun;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep_until(timeouts.deadline(begun))));
         // A frame that came too late is dropped, so nothing may follow it but the error.
         if !is_late {
