@@ -208,3 +208,57 @@ tests:
         alertname: QuorateAlarm
       - eval_time: 16m
         alertname: QuorateDiverged
+  - name: a fleet whose catalog is healthy, and whose groups are not
+    interval: 1m
+    input_series:
+      - series: 'quorate_leader{instance="a:80", job="quorate"}'
+        values: '1x30'
+      - series: 'quorate_groups_without_leader{instance="a:80", job="quorate"}'
+        values: '2x30'
+      - series: 'quorate_groups_moving{instance="a:80", job="quorate"}'
+        values: '2x5 0x25'
+      - series: 'quorate_groups_without_successor{instance="a:80", job="quorate"}'
+        values: '0x5 3x25'
+      - series: 'quorate_group_failovers_total{instance="a:80", job="quorate"}'
+        values: '0x5 1+1x25'
+      - series: 'quorate_group_sync_seconds_bucket{instance="a:80", job="quorate", le="0.01"}'
+        values: '0x30'
+      - series: 'quorate_group_sync_seconds_bucket{instance="a:80", job="quorate", le="0.5"}'
+        values: '0+100x30'
+      - series: 'quorate_group_sync_seconds_bucket{instance="a:80", job="quorate", le="+Inf"}'
+        values: '0+100x30'
+      - series: 'quorate_group_peer_lag_entries{instance="a:80", job="quorate", peer="3"}'
+        values: '0x5 20000x25'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: QuorateNoLeader
+      - eval_time: 25m
+        alertname: QuorateNoLeader
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate"}
+            exp_annotations:
+              summary: "a:80 knows no leader: too few voters are up, or the nodes cannot reach each other"
+      - eval_time: 25m
+        alertname: QuorateNoSuccessor
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate"}
+            exp_annotations:
+              summary: "If the leader a:80 fails, no other node can be elected, and writes fail"
+      - eval_time: 25m
+        alertname: QuorateElections
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate"}
+            exp_annotations:
+              summary: "a:80 saw several elections in an hour: the network or a disk stalls"
+      - eval_time: 25m
+        alertname: QuorateSlowDisk
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate"}
+            exp_annotations:
+              summary: "One in a hundred syncs of a:80 takes longer than 50 ms"
+      - eval_time: 25m
+        alertname: QuorateLag
+        exp_alerts:
+          - exp_labels: {instance: "a:80", job: "quorate", peer: "3"}
+            exp_annotations:
+              summary: "Node 3 does not keep up with the leader"

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. They expect a scrape job named `quorate`, see prometheus.yml. `promtool test rules
-# alerts-test.yml` tests them.
+# alerts-test.yml` tests them. The metrics of groups exist only in a fleet.
 groups:
   - name: quorate
     rules:
@@ -9,8 +9,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not run (see its log), or its scrape fails, for example without an access token"
 
+      # A replica that a move adds knows no leader at first.
       - alert: QuorateNoLeader
-        expr: quorate_leader == 0
+        expr: quorate_leader == 0 or quorate_groups_without_leader > quorate_groups_moving
         for: 1m
         annotations:
           summary: "{{ $labels.instance }} knows no leader: too few voters are up, or the nodes cannot reach each other"
@@ -25,7 +26,7 @@ groups:
       # Clients notice nothing yet. A restart takes less time than this. A cluster that never has a successor, such as one of
       # two nodes, raises no alarm.
       - alert: QuorateNoSuccessor
-        expr: quorate_alarm{kind="no_successor"} == 1
+        expr: quorate_alarm{kind="no_successor"} == 1 or ignoring (kind) quorate_groups_without_successor > 0
         for: 3m
         annotations:
           summary: "If the leader {{ $labels.instance }} fails, no other node can be elected, and writes fail"
@@ -50,18 +51,20 @@ groups:
           summary: "Clients of {{ $labels.instance }} get errors"
 
       - alert: QuorateElections
-        expr: increase(quorate_elections_total[1h]) > 3
+        expr: increase(quorate_elections_total[1h]) > 3 or increase(quorate_group_failovers_total[1h]) > 3
         annotations:
           summary: "{{ $labels.instance }} saw several elections in an hour: the network or a disk stalls"
 
       - alert: QuorateSlowDisk
-        expr: histogram_quantile(0.99, rate(quorate_sync_seconds_bucket[5m])) > 0.05
+        expr: >
+          histogram_quantile(0.99, rate(quorate_sync_seconds_bucket[5m])) > 0.05
+          or histogram_quantile(0.99, rate(quorate_group_sync_seconds_bucket[5m])) > 0.05
         for: 10m
         annotations:
           summary: "One in a hundred syncs of {{ $labels.instance }} takes longer than 50 ms"
 
       - alert: QuorateLag
-        expr: quorate_peer_lag_entries > 10000
+        expr: quorate_peer_lag_entries > 10000 or quorate_group_peer_lag_entries > 10000
         for: 10m
         annotations:
           summary: "Node {{ $labels.peer }} does not keep up with the leader"

@@ -66,8 +66,8 @@ pub use self::handle::Fleet;
 pub use self::handle::group::{Group, GroupLocation};
 pub use self::model::error::GroupError;
 pub use self::model::types::{
-    Balancing, BalancingChange, Counters, FleetStatus, GroupId, GroupSnapshot, GroupStatus, HealthProblem,
-    Limits, ListedGroup, Placement,
+    Balancing, BalancingChange, Counters, FleetStatus, GroupId, GroupLoad, GroupSnapshot, GroupStatus,
+    HealthProblem, Limits, ListedGroup, Placement,
 };
 pub use self::operations::backup::import::StreamedImport;
 #[doc(hidden)]
@@ -75,7 +75,8 @@ pub use self::operations::backup::restore::{Origin, SavedGroups};
 pub use self::operations::backup::restore::{Restored, recover, rejoin};
 #[doc(hidden)]
 pub use self::operations::backup_writer::SavedGroup;
-pub use self::operations::observe::survey::{FleetSurvey, GroupSurvey};
+pub use self::operations::observe::impact::Impact;
+pub use self::operations::observe::survey::{FleetSurvey, GroupMove, GroupSurvey};
 pub use self::operations::relay::{RELAY_REQUEST_BYTES_MAX, RELAY_RESPONSE_BYTES_MAX, RelayError};
 pub use self::operations::replay::replay;
 #[cfg(feature = "testing")]

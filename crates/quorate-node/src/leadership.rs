@@ -197,6 +197,10 @@ impl Leadership {
         self.first_term.get().map_or(0, |first| self.local.metrics().current_term.saturating_sub(*first))
     }
 
+    pub(crate) fn count_retry(&self) {
+        self.retries.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Number of requests to a leader that were repeated.
     pub(crate) fn retries(&self) -> u64 {
         self.retries.load(Ordering::Relaxed)

@@ -26,6 +26,7 @@ use crate::api::alarm::AlarmChecks;
 use crate::api::attributes::AttributesChange;
 use crate::api::builder::Builder;
 use crate::api::error::StopReason;
+use crate::api::status::Program;
 use crate::backups::BackupTaker;
 use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::history_store::HistoryStore;
@@ -100,6 +101,8 @@ pub(crate) struct MainGroup {
     pub(crate) queries: ApplicationQueries,
     pub(crate) checks: AlarmChecks,
     pub(crate) history_store: Arc<HistoryStore>,
+    /// As the application has named it.
+    pub(crate) program: Program,
 }
 
 impl MainGroup {
@@ -252,6 +255,7 @@ impl MainGroup {
             clock_drift,
             queries,
             checks: AlarmChecks::default(),
+            program: options.program.clone(),
             history_store,
         })
     }

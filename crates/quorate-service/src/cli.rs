@@ -375,11 +375,11 @@ pub async fn run<F: Future<Output = Result<(), Failure>>>(
     if reach.uses_servers() {
         global.prepare(reach)?;
     }
-    let tells = !global.json && matches!(reach, Reach::OneNode | Reach::Short);
+    let tells = !global.json && reach.uses_servers();
     let mut work = Box::pin(command(global.clone()));
     tokio::select! {
         result = &mut work => return result,
-        reason = waiting::reason(&global), if tells => output::note(&reason),
+        Some(reason) = waiting::reason(&global, reach), if tells => output::note(&reason),
     }
     work.await
 }

@@ -2,10 +2,13 @@
 
 pub(crate) mod scope;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::NodeId;
-use quorate_node::fleet::{Balancing, FleetStatus, FleetSurvey, GroupId, Origin, Placement, SavedGroup};
+use quorate_node::fleet::{
+    Balancing, FleetStatus, FleetSurvey, GroupId, GroupMove, GroupStatus, HealthProblem, Impact, Origin,
+    Placement, SavedGroup,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum unhealthy groups in a reply.
@@ -32,6 +35,18 @@ pub struct GroupsReply {
     pub ill: Vec<UnhealthyGroup>,
     /// Whether there are more.
     pub has_more: bool,
+    /// The groups on the members that did not respond.
+    #[serde(default)]
+    pub absent: Impact,
+    /// The groups on the members whose disks are full.
+    #[serde(default)]
+    pub full: Impact,
+    /// Groups that have not reached their placement yet.
+    #[serde(default)]
+    pub moving: usize,
+    /// Up to ten of these moves.
+    #[serde(default)]
+    pub moves: Vec<GroupMove>,
 }
 
 /// What is wrong with a group.
@@ -44,7 +59,16 @@ pub struct UnhealthyGroup {
     pub nodes: Vec<NodeId>,
     /// The cause, and what to do.
     pub text: String,
+    /// Whether this only follows from another fault in the reply: from an absent node, a full disk, or an unhealthy replica of the group.
+    #[serde(default)]
+    pub is_consequence: bool,
+    /// Whether the group is being moved. A new replica is unhealthy until it has caught up.
+    #[serde(default)]
+    pub is_moving: bool,
 }
+
+/// What is wrong with a group that no responding node holds.
+const UNSEEN: &str = "no node with a replica responds; start one, or if all are lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum";
 
 /// Request to `/v1/admin/create-groups`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -143,23 +167,57 @@ impl GroupsReply {
 
 impl From<FleetSurvey> for GroupsReply {
     fn from(survey: FleetSurvey) -> Self {
+        let ill = unhealthy_groups(&survey);
+        let is_cut = |status: &FleetStatus| status.ill_count > status.ill.len();
+        let has_more = ill.len() > UNHEALTHY_MAX
+            || survey.unseen_count > survey.unseen.len()
+            || survey.nodes.values().any(is_cut);
+
         let (without_quorum, under_replicated) = (survey.without_quorum(), survey.under_replicated());
-        let FleetSurvey { groups, mut nodes, unseen_count, unseen, .. } = survey;
-        let mut has_more = unseen_count > unseen.len();
-        // `None` sorts first, as the worst problem: no replica responds.
-        let mut unhealthy: BTreeMap<_, Vec<NodeId>> =
-            unseen.into_iter().map(|id| ((None, id), Vec::new())).collect();
-        for (node, status) in &mut nodes {
-            has_more |= status.ill_count > status.ill.len();
-            for group in std::mem::take(&mut status.ill) {
-                unhealthy.entry((group.illness, group.id)).or_default().push(*node);
-            }
-        }
-        has_more |= unhealthy.len() > UNHEALTHY_MAX;
-        let unhealthy = unhealthy.into_iter().take(UNHEALTHY_MAX).map(|((problem, id), nodes)| {
-            let unseen = || "no node with a replica responds; start one, or if all are lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum".to_owned();
-            UnhealthyGroup { id, nodes, text: problem.map_or_else(unseen, |problem| problem.to_string()) }
+        let FleetSurvey { groups, mut nodes, absent, full, moving, moves, .. } = survey;
+        nodes.values_mut().for_each(|status| status.ill.clear());
+        let ill = ill.into_iter().take(UNHEALTHY_MAX).collect();
+        Self { groups, without_quorum, under_replicated, nodes, ill, has_more, absent, full, moving, moves }
+    }
+}
+
+/// The problems of all groups, worst first. One that several replicas of a group report is listed once.
+fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
+    let unseen = survey.unseen.iter().map(|id| UnhealthyGroup {
+        id: *id,
+        nodes: Vec::new(),
+        text: UNSEEN.to_owned(),
+        is_consequence: survey.absent.without_quorum > 0,
+        is_moving: false,
+    });
+
+    let replicas = survey.nodes.iter().flat_map(|(node, status)| status.ill.iter().map(|it| (*node, it)));
+    let faulty = replicas.clone().filter(|(_, replica)| replica.illness != Some(HealthProblem::NoLeader));
+    let faulty = BTreeSet::from_iter(faulty.map(|(node, replica)| (replica.id, node)));
+    let mut reported = BTreeMap::new();
+    for (node, replica) in replicas {
+        let Some(problem) = &replica.illness else { continue };
+        let group = reported.entry((problem, replica.id)).or_insert_with(|| UnhealthyGroup {
+            id: replica.id,
+            nodes: Vec::new(),
+            text: problem.to_string(),
+            is_consequence: is_consequence(replica, survey, &faulty),
+            is_moving: replica.is_moving,
         });
-        Self { groups, without_quorum, under_replicated, nodes, ill: unhealthy.collect(), has_more }
+        group.nodes.push(node);
+    }
+    unseen.chain(reported.into_values()).collect()
+}
+
+/// `faulty` has the replicas that report a fault of their own, by their group and node.
+fn is_consequence(replica: &GroupStatus, survey: &FleetSurvey, faulty: &BTreeSet<(GroupId, NodeId)>) -> bool {
+    let (absent, full) = (&survey.absent.nodes, &survey.full.nodes);
+    match &replica.illness {
+        Some(HealthProblem::NoLeader) => !replica.voters.is_disjoint(absent),
+        Some(HealthProblem::MemberAway { node }) => {
+            absent.contains(node) || full.contains(node) || faulty.contains(&(replica.id, *node))
+        }
+        Some(HealthProblem::NoSpace { node }) => full.contains(node) || absent.contains(node),
+        _ => false,
     }
 }

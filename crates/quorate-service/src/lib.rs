@@ -76,6 +76,8 @@ mod http;
 #[cfg(feature = "http")]
 mod path_prefix;
 #[cfg(feature = "http")]
+mod problems;
+#[cfg(feature = "http")]
 mod read_body;
 #[cfg(feature = "http")]
 pub mod secret;

@@ -58,6 +58,8 @@ pub struct FleetService<S: StateMachine>(ServiceParts<S, Fleet<S>>);
 /// `H` is the handle that routes and tasks get.
 struct ServiceParts<S: StateMachine, H> {
     name: &'static str,
+    /// Empty if the application has given none.
+    version: &'static str,
     storage: Arc<dyn ServiceStorage<S, H>>,
     configure: Arc<dyn Fn(Builder) -> Builder + Send + Sync>,
     accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
@@ -288,6 +290,12 @@ macro_rules! service_methods {
                 self
             }
 
+            /// Sets the version of the application, such as `env!("CARGO_PKG_VERSION")`. The page shows it for each node, and `status` names
+            /// the nodes that differ. Without a version, both show a digest of the executable.
+            pub fn version(self, version: &'static str) -> Self {
+                Self(ServiceParts { version, ..self.0 })
+            }
+
             /// Changes the builder of the node, after the options of `serve` were applied to it.
             pub fn configure(self, configure: impl Fn(Builder) -> Builder + Send + Sync + 'static) -> Self {
                 let before = self.0.configure.clone();
@@ -360,6 +368,7 @@ macro_rules! service_methods {
             fn with_storage(name: &'static str, storage: Arc<dyn ServiceStorage<S, $handle<S>>>) -> Self {
                 Self(ServiceParts {
                     name,
+                    version: "",
                     storage,
                     configure: Arc::new(|builder| builder),
                     accept: Arc::new(|_| true),
@@ -409,6 +418,7 @@ impl<S: StateMachine, H> Clone for ServiceParts<S, H> {
     fn clone(&self) -> Self {
         Self {
             name: self.name,
+            version: self.version,
             storage: self.storage.clone(),
             configure: self.configure.clone(),
             accept: self.accept.clone(),

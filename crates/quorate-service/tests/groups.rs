@@ -224,10 +224,10 @@ async fn unhealthy_groups_are_named_and_those_without_a_quorum_are_recovered() {
     b.0.terminate().await;
     a.says("member remove 2 --force", 0, "no longer").await;
     // The leader takes a moment to notice.
-    within(async { while !a.run("status").await.1.contains("group 1 on node 1: no leader") {} }).await;
-    a.says("status --check", 1, "group 2: no node with a replica responds").await;
+    within(async { while !a.run("status").await.1.contains("Group 1 on node 1: no leader") {} }).await;
+    a.says("status --check", 1, "Group 2: no node with a replica responds").await;
     a.says("status --check", 1, "the check failed: groups without a quorum: 2 of 2").await;
-    a.says("status", 0, "\ngroups without a quorum: 2 of 2\nthe catalog of the groups can commit").await;
+    a.says("status", 0, "\nthe catalog of the groups can commit").await;
     a.says("member explain", 0, "Too few voters are left for 2 groups (1, 2)").await;
     assert!(a.curl("GET /v1/groups", "").await.1.contains(r#""without_quorum":2,"under_replicated":0"#));
 

@@ -66,7 +66,7 @@ fn main() -> ExitCode {
             .with_state(store)
     };
     let service = Service::fleet_on_disk("sharded-kv", Limits::default(), open, routes);
-    service.main_with(async |Subcommand::Demo(options), _| {
+    service.version(env!("CARGO_PKG_VERSION")).main_with(async |Subcommand::Demo(options), _| {
         Ok(demo::run(options).await.map_err(std::io::Error::other)?)
     })
 }

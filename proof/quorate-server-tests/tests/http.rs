@@ -631,7 +631,10 @@ async fn metrics_are_documented_and_those_of_dashboard_and_alerts_exist() {
         for name in names {
             let histogram = ["_bucket", "_count"].iter().find_map(|part| name.strip_suffix(part));
             let is_known = |name: &str| helps.iter().any(|(known, _)| *known == name);
-            assert!(is_known(histogram.unwrap_or(name)), "no server has the metric {name}");
+            // A test of the node compares the metrics of a fleet with that page.
+            let name = histogram.unwrap_or(name);
+            let is_of_fleet = name.starts_with("quorate_group") && page.contains(&format!("| `{name}` |"));
+            assert!(is_known(name) || is_of_fleet, "no server has the metric {name}");
         }
     }
     serde_json::from_str::<Value>(include_str!("../../../deploy/monitoring/grafana.json")).unwrap();

@@ -3,6 +3,7 @@
 
 mod access;
 mod client;
+mod fleet_status;
 mod gathering;
 mod http;
 mod leases;

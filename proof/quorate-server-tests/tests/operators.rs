@@ -57,7 +57,7 @@ fn a_member_that_is_down_is_not_promoted_and_does_not_count_in_a_removal() {
     cluster.ok(3, "join 127.0.1.1:7500", "");
     cluster.ok(3, "range", "");
     cluster.kill(&[3]);
-    cluster.says(1, "status", "node 3 does not respond");
+    cluster.says(1, "status", "problem: Node 3 does not respond");
     assert!(cluster.exits(1, "member promote 3", 1, "not ready").contains("check that it runs"));
     assert_eq!(cluster.voters(), [1, 2]);
     cluster.ok(1, "put k v", "");
@@ -67,7 +67,7 @@ fn a_member_that_is_down_is_not_promoted_and_does_not_count_in_a_removal() {
     assert_eq!(cluster.voters(), [1, 2, 3]);
 
     cluster.kill(&[3]);
-    cluster.says(1, "status", "node 3 does not respond");
+    cluster.says(1, "status", "problem: Node 3 does not respond");
     cluster.exits(1, "member remove 2", 1, "refused: 2 voters would need 2 alive, and 1 are");
 }
 
@@ -124,7 +124,11 @@ fn a_cluster_in_three_zones_survives_the_loss_of_one() {
     cluster.kill(&[1, 2]);
     cluster.ok(4, "put kept 1", "");
     cluster.says(4, "status", "if the leader fails, no other voter can take over");
-    cluster.says(4, "status", "if this leader fails, no other node can be elected");
+    cluster.says(
+        4,
+        "status",
+        "Nodes 1 and 2 do not respond. If the leader fails too, no other node can be elected",
+    );
     cluster.exits(4, "member rule copies=4", 1, "4 of (1, 2, 3, 4, 5), and only {3, 4, 5} would answer");
     cluster.kill(&[5]);
     cluster.says(4, "status --timeout 2", "the cluster cannot commit");
@@ -209,7 +213,7 @@ fn writes_are_rejected_while_the_disk_of_the_small_third_is_full() {
         (0..500).filter_map(|_| cluster.world.block_on(hasty.put("large", value.clone().into())).err());
     assert!(errors.any(|error| error.to_string().contains("those of too many voters")));
     assert!(cluster.fetch(1, "/v1/kv/large", "").1.ends_with(&value));
-    cluster.says(1, "status", "node 3: the disk is full");
+    cluster.says(1, "status", "Node 3: the disk is full");
 
     cluster.start(&[2]);
     cluster.ok(2, "put after 1", "");
@@ -286,14 +290,14 @@ fn a_leader_whose_certificate_has_expired_transfers_leadership_once_a_successor_
         let cluster = Cluster::in_world(world, &["--peer-cert /cert --peer-key /key --peer-ca /ca"; 3]);
         if is_voter_down {
             cluster.kill(&[2]);
-            cluster.says(1, "status", "node 2 does not respond");
+            cluster.says(1, "status", "problem: Node 2 does not respond");
         }
         (1..=3).for_each(|id| cluster.machine(id).set_wall_clock_offset(20 * 24 * 3600 * 1000));
         if is_voter_down {
             cluster.says(
                 1,
                 "status",
-                "node 2 does not respond to the leader; the certificate of this node has expired",
+                "Node 2 does not respond to the leader; the certificate of this node has expired",
             );
             cluster.ok(1, "put key before", "");
             // Only the successor can connect to it.

@@ -16,6 +16,27 @@ pub struct Alarm {
     pub text: String,
 }
 
+/// The usual ends of the alarms `silent_member`, `ill_groups` and `mixed_versions`. They are the same in release 0.1.4.
+pub(crate) const START_OR_REPLACE: &str = "start it again, or replace it";
+pub(crate) const SEE_STATUS: &str = "the status lists them with their causes";
+pub(crate) const COMPLETE_UPGRADE: &str = "the members run different versions; complete the upgrade";
+
+impl Alarm {
+    /// Whether the alarm has the usual text of its kind, so that a survey of the members tells the same.
+    ///
+    /// Three kinds also stand for a rare cause with another remedy, such as an expired certificate. The struct and the kinds that older
+    /// members send are fixed, so only the text tells these apart.
+    #[doc(hidden)]
+    pub fn is_usual(&self) -> bool {
+        match self.kind {
+            AlarmKind::SilentMember => self.text.ends_with(START_OR_REPLACE),
+            AlarmKind::IllGroups => self.text.ends_with(SEE_STATUS),
+            AlarmKind::MixedVersions => self.text == COMPLETE_UPGRADE,
+            _ => true,
+        }
+    }
+}
+
 /// The kind of an [`Alarm`]. Written as in `no_leader`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::api::attributes::AttributesChange;
 use crate::api::error::ConfigError;
 use crate::api::member::{EntryId, NodeId};
+use crate::api::status::Program;
 use crate::util::address::{check_address, check_client_address};
 use quorate_host::Host;
 
@@ -39,6 +40,7 @@ pub struct Builder {
     pub(crate) listen_addr: String,
     pub(crate) advertise_addr: Option<String>,
     pub(crate) client_addr: String,
+    pub(crate) program: Program,
     /// What the node tells the cluster about itself when it starts.
     pub(crate) attributes: AttributesChange,
     pub(crate) fresh: Fresh,
@@ -105,6 +107,7 @@ impl Builder {
             listen_addr,
             advertise_addr: None,
             client_addr: String::new(),
+            program: Program::default(),
             attributes: AttributesChange::default(),
             fresh: Fresh::Refuse,
             members: Vec::new(),
@@ -234,6 +237,13 @@ impl Builder {
     /// it themselves. Up to 1,024 bytes without control characters, empty by default.
     pub fn client_addr(mut self, addr: impl Into<String>) -> Self {
         self.client_addr = addr.into();
+        self
+    }
+
+    /// Name and version of the application, such as `env!("CARGO_PKG_VERSION")`. A [survey](crate::Node::survey) reports them for each
+    /// member, so that an operator can follow an upgrade. They have no other effect.
+    pub fn application(mut self, name: impl Into<String>, version: impl Into<String>) -> Self {
+        self.program = Program { name: name.into(), version: version.into(), ..self.program };
         self
     }
 

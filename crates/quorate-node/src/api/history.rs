@@ -62,6 +62,9 @@ pub(crate) struct Sample {
     pub(crate) lag: BTreeMap<NodeId, u64>,
     /// On a leader: the members that do not respond.
     pub(crate) silent: BTreeSet<NodeId>,
+    /// In a fleet: the node that lacks the most entries of a group that this node leads, and their number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) group_lag: Option<(NodeId, u64)>,
 }
 
 /// A change that a node has noticed.
@@ -108,6 +111,10 @@ pub(crate) enum EventKind {
         alarm: AlarmKind,
         text: String,
     },
+    /// In a fleet: moves of groups have ended, each soon after the one before.
+    Moved {
+        moves: u64,
+    },
     /// An event of a later version.
     #[serde(other)]
     Unknown,
@@ -117,7 +124,7 @@ pub(crate) enum EventKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Resources {
-    /// The stored state, and the log that was applied since.
+    /// The stored state, and the log that was applied since. In a fleet, this includes the replicas of the groups.
     pub(crate) data_bytes: u64,
     /// Of its fullest disk.
     pub(crate) free_bytes: Option<u64>,
@@ -150,12 +157,21 @@ impl History {
         self.trim();
     }
 
+    /// Keeps at most this number of samples in all. The runs that ended first lose theirs, and keep their events.
+    pub(crate) fn keep_samples(&mut self, mut count: usize) {
+        self.runs.sort_by_key(ProcessHistory::end_in_history);
+        for run in self.runs.iter_mut().rev() {
+            keep_last(&mut run.samples, count);
+            count -= run.samples.len();
+        }
+    }
+
     /// Forgets what exceeds the limits.
     pub(crate) fn trim(&mut self) {
         self.runs.iter_mut().for_each(|run| run.trim(self.now_ms));
         self.runs.retain(|run| !run.samples.is_empty() || !run.events.is_empty());
         if self.runs.len() > RUNS_MAX {
-            self.runs.sort_by_key(|run| run.start_ms.saturating_add(signed(run.end_ms())));
+            self.runs.sort_by_key(ProcessHistory::end_in_history);
             keep_last(&mut self.runs, RUNS_MAX);
         }
     }
@@ -216,6 +232,11 @@ impl ProcessHistory {
         self.events.dedup_by_key(|event| event.number);
     }
 
+    /// The end of this run, on the clock of its history.
+    fn end_in_history(&self) -> i64 {
+        self.start_ms.saturating_add(signed(self.end_ms()))
+    }
+
     fn end_ms(&self) -> u64 {
         let sampled = self.samples.last().map(|last| last.until_ms);
         sampled.max(self.events.last().map(|last| last.at_ms)).unwrap_or(0)
@@ -246,6 +267,7 @@ mod tests {
             failures: 0,
             lag: BTreeMap::new(),
             silent: BTreeSet::new(),
+            group_lag: None,
         }
     }
 
@@ -287,6 +309,18 @@ mod tests {
             history.merge(of(node, 1, 1));
         }
         assert!(history.runs.iter().map(|run| run.node).eq(37..=100));
+    }
+
+    #[test]
+    fn a_copy_keeps_the_samples_of_the_runs_that_ended_last() {
+        let mut history = History::default();
+        for node in 1..=3 {
+            history.now_ms += 10_000;
+            history.merge(of(node, 10, 1));
+        }
+        history.keep_samples(14);
+        let kept = history.runs.iter().map(|run| (run.node, run.samples.len(), run.events.len()));
+        assert!(kept.eq([(1, 0, 10), (2, 4, 10), (3, 10, 10)]));
     }
 
     #[test]

@@ -7,6 +7,9 @@ use quorate::metrics::{Latencies, LatencyHistogram};
 
 /// Latencies and counts of a node's operations since it was started.
 ///
+/// In a [fleet](crate::fleet), they cover the groups and the catalog. Only `syncs` and `elections` are those of the catalog alone;
+/// [`Fleet::prometheus`](crate::fleet::Fleet::prometheus) has their counterparts for the groups.
+///
 /// For the rate and the latencies of an interval, keep the metrics from its beginning:
 ///
 /// ```

@@ -169,6 +169,22 @@ pub struct QuorumStatus {
     /// Which losses the present voters survive, in sentences; see [`Node::explain_quorum`](crate::Node::explain_quorum).
     #[serde(default)]
     pub explanation: Vec<String>,
+    /// The program of each member that responded to a [survey](crate::Node::survey). Members with release 0.1.4 are missing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub programs: BTreeMap<NodeId, Program>,
+}
+
+/// The application that a node runs; see [`Builder::application`](crate::Builder::application).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Program {
+    /// The name of the application. Empty if it has given none.
+    pub name: String,
+    /// Its version. Empty if it has given none.
+    pub version: String,
+    /// A digest of its executable.
+    pub build: String,
 }
 
 /// Counters of a node's connections to other nodes, since it was started.

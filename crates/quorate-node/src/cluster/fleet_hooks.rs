@@ -23,6 +23,15 @@ pub(crate) struct FleetRole {
     placements: OnceLock<Box<dyn Placements>>,
     /// On a leader: the members that are being drained, and until when that holds without another request to remove them.
     draining: Mutex<BTreeMap<NodeId, Instant>>,
+    totals: Mutex<GroupTotals>,
+}
+
+/// The replicas of a node, as of their last status. All is zero outside a fleet.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct GroupTotals {
+    pub(crate) data_bytes: u64,
+    /// The node that lacks the most entries of a group that this node leads, and their number.
+    pub(crate) lag: Option<(NodeId, u64)>,
 }
 
 impl FleetRole {
@@ -42,6 +51,14 @@ impl FleetRole {
         self.placements.get_or_init(|| placements);
     }
 
+    pub(crate) fn totals(&self) -> GroupTotals {
+        *self.totals.lock()
+    }
+
+    pub(crate) fn set_totals(&self, totals: GroupTotals) {
+        *self.totals.lock() = totals;
+    }
+
     /// Keeps new replicas away from these members for a time.
     pub(crate) fn mark_draining(&self, nodes: &BTreeSet<NodeId>, time: Duration) {
         let (mut draining, now) = (self.draining.lock(), Instant::now());
@@ -58,6 +75,9 @@ impl FleetRole {
 pub(crate) trait Placements: Send + Sync {
     /// The nodes that any group is placed on. They need not be members.
     fn nodes(&self) -> BTreeSet<NodeId>;
+
+    /// The number of moves whose end this node has applied. It begins again when the node installs a snapshot.
+    fn moves_ended(&self) -> u64;
 
     /// The groups that may still count on a replica on one of these nodes.
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<u64>;

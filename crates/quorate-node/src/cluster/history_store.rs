@@ -24,6 +24,10 @@ use quorate_host::Host;
 /// Time for which the leader repeats a record. A member that misses a health check still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);
 
+/// Maximum samples of other processes that a node keeps: ten minutes of five busy nodes. Each member sends its copies to a page that
+/// opens, so without a limit, their size would grow with the square of the members.
+const COPIED_SAMPLES_MAX: usize = 3000;
+
 /// The history on this node. It is in a layer below `observe`, because the health checks of `eligibility` carry its records.
 pub(crate) struct HistoryStore {
     local: Arc<LocalMember>,
@@ -113,6 +117,7 @@ impl HistoryStore {
         received.runs.retain(|run| (run.node, run.incarnation) != (kept.own.node, kept.own.incarnation));
         received.resources.clear();
         kept.others.merge(received);
+        kept.others.keep_samples(COPIED_SAMPLES_MAX);
     }
 
     /// What this node remembers of the last `span`.
@@ -144,7 +149,7 @@ impl HistoryStore {
     fn resources(&self) -> Resources {
         let usage = self.space.usage();
         Resources {
-            data_bytes: usage.data(),
+            data_bytes: usage.data().saturating_add(self.local.fleet().totals().data_bytes),
             free_bytes: Some(usage.least_free()).filter(|free| *free < u64::MAX),
             memory_bytes: resident_bytes(),
             backup_age_ms: self.kept().backup_age().map(millis),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::error::{MembershipError, ProposeError};
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::api::status::{Members, NodeReport, QuorumStatus};
+use crate::api::status::{Members, NodeReport, Program, QuorumStatus};
 use crate::api::time::Time;
 use crate::cluster::health::HealthConditions;
 use crate::state::application::command::{LogCommand, encode};
@@ -132,6 +132,8 @@ pub(crate) struct SurveyReply {
     pub(crate) quorum: QuorumStatus,
     #[serde(rename = "flaws")]
     pub(crate) conditions: HealthConditions,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) program: Option<Program>,
 }
 
 /// Why an RPC has failed.

@@ -35,6 +35,7 @@ use self::start::{StateSource, start_groups};
 use super::client::timed::TimedClient;
 use super::model::catalog::CatalogMachine;
 use super::model::types::{GroupId, Limits};
+use super::runtime::context::Clocks;
 use super::runtime::driver::DriverRequest;
 use super::store::engine::StorageEngine;
 use super::store::replica_state::NewState;
@@ -71,7 +72,8 @@ impl<S: DiskStateMachine> Fleet<Disk<S>> {
         open: impl Fn(&Path) -> Result<E, Failed> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         let states = StateSource::Disk(Box::new(move |folder| Ok(Arc::new(open(folder)?))));
-        Self::start_from(builder, limits, states, S::USES_TIME.then_some(S::WAKE_VERSION)).await
+        let clocks = Clocks { wake_version: S::WAKE_VERSION, has_clock: Arc::new(|_| S::USES_TIME) };
+        Self::start_from(builder, limits, states, clocks).await
     }
 }
 
@@ -104,16 +106,22 @@ impl<S: StateMachine> Fleet<S> {
         limits: Limits,
         new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
-        let wake_version = new_state(0).uses_time().then_some(S::WAKE_VERSION);
-        Self::start_from(builder, limits, StateSource::Memory(NewState::in_memory(new_state)), wake_version)
-            .await
+        let new_state = Arc::new(new_state);
+        let empty = new_state.clone();
+        let states = StateSource::Memory(NewState::in_memory(move |group| empty(group)));
+
+        // Earlier releases stamp the commands of all groups if the empty state of group 0 has a clock. A state that gets its clock only
+        // with a command or a snapshot may rely on that.
+        let stamps_all = new_state(0).uses_time();
+        let has_clock = Arc::new(move |group| stamps_all || new_state(group).uses_time());
+        Self::start_from(builder, limits, states, Clocks { wake_version: S::WAKE_VERSION, has_clock }).await
     }
 
     async fn start_from(
         builder: Builder,
         limits: Limits,
         states: StateSource,
-        wake_version: Option<u32>,
+        clocks: Clocks,
     ) -> Result<Self, StartError> {
         if builder.attributes.log_only == Some(true) {
             return Err(ConfigError::NotForGroups { what: "a log-only node" }.into());
@@ -124,7 +132,7 @@ impl<S: StateMachine> Fleet<S> {
         let node =
             Builder { has_groups: true, ..builder.clone() }.start_for::<_, S>(machine).await?.untyped();
 
-        let client = start_groups(builder, limits, node, catalog, states, wake_version).await?;
+        let client = start_groups(builder, limits, node, catalog, states, clocks).await?;
         Ok(Self { client, state: PhantomData })
     }
 

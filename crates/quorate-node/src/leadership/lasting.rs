@@ -23,6 +23,11 @@ impl<C: Ord> Lasting<C> {
         self.0.get(condition).is_some_and(|start| start.elapsed() >= time)
     }
 
+    /// Since when each condition holds.
+    pub(crate) fn starts(&self) -> &BTreeMap<C, Instant> {
+        &self.0
+    }
+
     pub(crate) fn older_than(&self, time: Duration) -> impl Iterator<Item = &C> {
         self.0.iter().filter(move |(_, start)| start.elapsed() >= time).map(|(condition, _)| condition)
     }

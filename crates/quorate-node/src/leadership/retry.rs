@@ -4,7 +4,6 @@
 //! records whether an attempt is *in doubt*: sent, not answered, and not a query. At the deadline, that decides between `OutcomeUnknown`
 //! and `NotAccepted`, which promises that nothing has changed.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate::watch;
@@ -110,7 +109,7 @@ impl Leadership {
         let (known, pause) = (attempts.known, attempts.next_pause());
         let _ = timeout(pause, self.until(|leader| Some((leader.term, leader.id)) != known)).await;
         attempts.check()?;
-        self.retries.fetch_add(1, Ordering::Relaxed);
+        self.count_retry();
         Ok(())
     }
 

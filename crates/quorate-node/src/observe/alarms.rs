@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
 
-use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::api::alarm::{Alarm, AlarmKind, COMPLETE_UPGRADE, LimitUsage, START_OR_REPLACE};
 use crate::cluster::health::HealthCondition;
 use crate::cluster::health::HealthConditions;
 use crate::leadership::MemberProgress;
@@ -165,11 +165,10 @@ fn membership_alarms(
     raise: &mut impl FnMut(AlarmKind, String),
 ) {
     let membership = &metrics.membership_config;
-    let versions: BTreeSet<Option<u32>> =
-        membership.nodes().map(|(_, member)| member.command_version).collect();
+    // A member that has just been added has not reported its version yet.
+    let versions = BTreeSet::from_iter(membership.nodes().filter_map(|(_, member)| member.command_version));
     if versions.len() > 1 {
-        let text = "the members run different versions; complete the upgrade".to_owned();
-        raise(AlarmKind::MixedVersions, text);
+        raise(AlarmKind::MixedVersions, COMPLETE_UPGRADE.to_owned());
     }
     for (id, _) in membership.nodes().filter(|(id, _)| group.local.is_unsupported(**id)) {
         raise(AlarmKind::MixedVersions, unsupported(format_args!("node {id}")));
@@ -203,7 +202,7 @@ fn leader_alarms(
             group,
             match group.eligibility.conditions_of(*id).has(HealthCondition::CertificateExpired) {
                 true => "its certificate has expired: issue a new one",
-                false => "start it again, or replace it",
+                false => START_OR_REPLACE,
             },
         );
         raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));

@@ -147,7 +147,7 @@ impl MetricsText {
     }
 
     /// A value for each label.
-    fn series<L: Display, V: Display>(
+    pub(crate) fn series<L: Display, V: Display>(
         &mut self,
         name: &str,
         kind: &str,
@@ -161,7 +161,7 @@ impl MetricsText {
         }
     }
 
-    fn histogram(&mut self, name: &str, help: &str, latencies: &Latencies) {
+    pub(crate) fn histogram(&mut self, name: &str, help: &str, latencies: &Latencies) {
         self.header(name, "histogram", help);
         for (bound, count) in latencies.cumulative() {
             let _ = writeln!(self.0, "quorate_{name}_bucket{{le=\"{}\"}} {count}", bound.as_secs_f64());

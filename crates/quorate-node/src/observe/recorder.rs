@@ -27,6 +27,8 @@ const SAMPLE_MAX: Duration = Duration::from_secs(3);
 const INHERIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of characters of an alarm that are kept.
 const TEXT_CHARS_MAX: usize = 400;
+/// Samples without the end of a move after which the earlier moves get their event.
+const QUIET_SAMPLES: u32 = 3;
 
 /// The node as it was at the last sample.
 #[derive(Default)]
@@ -38,6 +40,28 @@ struct HistoryRecorder {
     members: BTreeMap<NodeId, MemberKind>,
     silent: BTreeSet<NodeId>,
     alarms: Vec<Alarm>,
+    moves: EndedMoves,
+}
+
+/// Turns the moves of a fleet into few events. A node that joins causes thousands of moves.
+#[derive(Default)]
+struct EndedMoves {
+    /// The count of the catalog at the last sample.
+    counted: Option<u64>,
+    /// The moves that have no event yet, and the samples since the last of them.
+    pending: u64,
+    quiet_samples: u32,
+}
+
+impl EndedMoves {
+    /// Returns an event once no further move has ended for a while.
+    fn sample(&mut self, count: u64) -> Option<EventKind> {
+        let ended = self.counted.replace(count).map_or(0, |before| count.saturating_sub(before));
+        self.pending = self.pending.saturating_add(ended);
+        self.quiet_samples = if ended > 0 { 0 } else { self.quiet_samples.saturating_add(1) };
+        let is_over = self.pending > 0 && self.quiet_samples >= QUIET_SAMPLES;
+        is_over.then(|| EventKind::Moved { moves: std::mem::take(&mut self.pending) })
+    }
 }
 
 /// Records the history of a node.
@@ -86,6 +110,9 @@ impl HistoryRecorder {
         let mut events = self.of_members(&status, &members);
         events.extend(self.of_silence(&status, &members, &silent));
         events.extend(self.of_alarms(&status.alarms));
+        // Each member counts, so that a new leader knows of the moves before its term.
+        let moved = group.local.placements().and_then(|catalog| self.moves.sample(catalog.moves_ended()));
+        events.extend(moved.filter(|_| status.role == Role::Leader));
         events.into_iter().for_each(|what| history_store.note(what));
 
         let failures = |metrics: &Metrics| metrics.failed_writes.saturating_add(metrics.failed_reads);
@@ -101,6 +128,7 @@ impl HistoryRecorder {
             failures: failures(&metrics).saturating_sub(failures(&self.metrics)),
             lag: responding.filter_map(|member| Some((member.id, member.lag?))).collect(),
             silent,
+            group_lag: group.local.fleet().totals().lag,
         };
         if now_ms.saturating_sub(self.at_ms) <= millis(Host::default().paced(SAMPLE_MAX)) {
             history_store.sample(sample);

@@ -9,7 +9,7 @@ use quorate::metrics::Latencies;
 use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
-use crate::api::status::{Buckets, Members, NodeReport, QuorumStatus, Role};
+use crate::api::status::{Buckets, Members, NodeReport, Program, QuorumStatus, Role};
 use crate::cluster::calls;
 use crate::cluster::health::HealthConditions;
 use crate::cluster::messages::SurveyReply;
@@ -62,7 +62,14 @@ pub(crate) fn report(group: &MainGroup) -> SurveyReply {
     let (writes, reads) = (buckets(&metrics.writes), buckets(&metrics.reads));
     let quorum = quorum::status(group, &group.local.metrics());
     let node = NodeReport { status: status(group), writes, reads };
-    SurveyReply { node, members: group.leadership.members(), quorum, conditions: group.eligibility.own() }
+    let build = group.local.state().command_types().and_then(|types| types.own_program());
+    SurveyReply {
+        node,
+        members: group.leadership.members(),
+        quorum,
+        conditions: group.eligibility.own(),
+        program: Some(Program { build: build.unwrap_or_default().to_owned(), ..group.program.clone() }),
+    }
 }
 
 pub(super) fn buckets(latencies: &Latencies) -> Buckets {
@@ -85,14 +92,18 @@ fn gather(own: SurveyReply, others: impl Iterator<Item = SurveyReply>) -> (Clust
     let (mut members, mut quorum) = (own.members.clone(), own.quorum.clone());
     let mut term = None;
     let mut nodes = Vec::new();
-    for SurveyReply { node, members: known, quorum: counted, .. } in std::iter::once(own).chain(others) {
+    let mut programs = BTreeMap::new();
+    for SurveyReply { node, members: known, quorum: counted, program, .. } in
+        std::iter::once(own).chain(others)
+    {
         if node.status.role == Role::Leader && term < Some(node.status.term) {
             (members, quorum, term) = (known, counted, Some(node.status.term));
         }
+        programs.extend(program.map(|program| (node.status.id, program)));
         nodes.push(node);
     }
     nodes.sort_by_key(|node| node.status.id);
-    (ClusterStatus { members, nodes }, quorum)
+    (ClusterStatus { members, nodes }, QuorumStatus { programs, ..quorum })
 }
 
 #[cfg(test)]

@@ -59,6 +59,35 @@ async fn timers_ring_on_time_also_after_a_move_a_failover_and_a_restart() {
     assert!((13..17).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
 }
 
+/// Responds with the time of each command, if it has a clock.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+struct OptionalClock(Option<quorate_node::Time>);
+
+impl StateMachine for OptionalClock {
+    type Command = ();
+    type Response = Option<quorate_node::Time>;
+
+    fn apply(&mut self, _: u64, (): ()) -> Self::Response {
+        self.0
+    }
+
+    fn clock(&mut self) -> Option<&mut quorate_node::Time> {
+        self.0.as_mut()
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn only_some_groups_may_have_a_clock() {
+    let place = Place::new();
+    let new_state = |group| OptionalClock((group == 1).then(Default::default));
+    let one = Fleet::start(place.builder(1).bootstrap(), new_state).await.unwrap();
+    let two = Fleet::start(place.builder(2).join(place.addr(1)), new_state).await.unwrap();
+    one.create_many([1, 2], Placement::voters([1])).await.unwrap();
+
+    assert!(two.group(1).propose(()).await.unwrap() > Some(Default::default()));
+    assert_eq!(two.group(2).propose(()).await.unwrap(), None);
+}
+
 #[tokio::test(crate = "world")]
 async fn groups_with_distant_timers_stay_quiesced() {
     let place = Place::new();

@@ -3,12 +3,11 @@
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
-use quorate_node::{StartError, Time};
+use quorate_node::StartError;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::*;
 use crate::common::sums::{HookedSum, Step};
-use crate::common::timers::Renewals;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_reader_hangs_hands_its_group_over() {
@@ -334,9 +333,6 @@ async fn what_a_fleet_cannot_run_is_refused() {
     let builder = || place.builder(1).bootstrap();
 
     fails!(Fleet::start(builder().log_only(), |_| Lines::default()), StartError::Config(_));
-    let fleet = Fleet::start(builder(), |group| Renewals((group > 0).then(Time::default))).await.unwrap();
-    let group = fleet.create(1, Placement::voters([1])).await.unwrap();
-    fails!(group.read_stale(|_| ()), GroupError::Failed { cause, .. } if cause.contains("give all states a clock"));
 }
 
 #[tokio::test(crate = "world")]

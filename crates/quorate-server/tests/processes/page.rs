@@ -117,14 +117,21 @@ async fn the_page_tells_an_election_from_an_outage() {
 }
 
 #[tokio::test]
-async fn the_page_counts_groups_that_lack_a_quorum_or_a_copy() {
+async fn the_headline_of_a_fleet_is_about_its_groups() {
     let cases = r#"
-        const print = (counts) => console.log(withGroups(["The cluster works", "Fine."], counts && { groups: 9, ill: [], ...counts }).join("|"));
-        [undefined, {}, { without_quorum: 0, under_replicated: 3 }, { without_quorum: 2, under_replicated: 0 }].forEach(print);
+        const print = (catalog, is_fault, counts) => {
+          const groups = { groups: 9, nodes: {}, ill: [], without_quorum: 0, under_replicated: 0, ...counts };
+          console.log(fleetVerdict([catalog, "Why."], groups, [{ is_fault }])[0]);
+        };
+        print(WORKS, false, { without_quorum: 1 });
+        print(WORKS, true, { under_replicated: 3 });
+        print(WORKS, true, { without_quorum: 2 });
+        print(WORKS, true, { without_quorum: 9 });
+        print(WORKS, true, { full: { without_quorum: 1 } });
+        print("Writes fail", true, {});
     "#;
-    let expected = "The cluster works|Fine.\nThe cluster works|Catalog of the groups: Fine.\n\
-                    Some groups are unhealthy|Groups that lack a copy: 3 of 9. Catalog of the groups: Fine.\n\
-                    Some groups have no quorum|Groups without a quorum: 2 of 9. Catalog of the groups: Fine.\n";
+    let expected = "The cluster works\nSome groups lack a copy\nSome groups have no quorum\nWrites fail\n\
+                    Some groups refuse writes\nThe catalog is not available\n";
     prints(cases, expected).await;
 }
 
@@ -152,8 +159,11 @@ async fn the_page_lists_each_event_once() {
 
 /// Lets Node.js, if it is installed, call the functions of the page.
 async fn prints(cases: &str, expected: &str) {
-    let page =
-        include_str!("../../../quorate-service/src/http/page/page.js").strip_suffix("main();\n").unwrap();
+    let page = concat!(
+        include_str!("../../../quorate-service/src/http/page/fleet.js"),
+        include_str!("../../../quorate-service/src/http/page/page.js")
+    );
+    let page = page.strip_suffix("main();\n").unwrap();
     let script = format!("const location = {{ pathname: '/' }};\n{page}{cases}");
     if !has_program("node") {
         return;

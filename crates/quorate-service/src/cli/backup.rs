@@ -17,7 +17,7 @@ use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{FileTarget, temporary, unwritable};
 use crate::cli::progress::ProgressLine;
-use crate::cli::{Global, output, place};
+use crate::cli::{Global, admin, output, place};
 use crate::config::StatePlace;
 
 /// Timeout for the snapshot of a large state.
@@ -125,6 +125,9 @@ pub(super) async fn download_from<T>(
     to: &Path,
     finish: fn(BackupFile) -> Result<T, BackupError>,
 ) -> Result<T, Failure> {
+    // Without a quorum, the request for the backup would be repeated on each server for as long as a large snapshot may take.
+    global.client(admin::TIMEOUT).status(true).await?;
+
     let client = global.client(TIMEOUT);
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {

@@ -28,7 +28,7 @@ use crate::client::Client;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
     CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, RemoveGroup, RestoreGroup, RestoreTokens,
-    SkipGroupEntry, StatePiece, UnhealthyGroup,
+    SkipGroupEntry, StatePiece,
 };
 
 /// Timeout for the restore of one group, until it has reached all its nodes.
@@ -175,25 +175,21 @@ async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
     }
 }
 
-/// The part of `status` about the groups.
+/// The part of `status` with the groups on each node.
 pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
     let row = |(node, status): (&NodeId, &FleetStatus)| {
         let counts =
             [status.replicas, status.leading, status.without_leader, status.moving, status.ill_count];
-        let numbers = counts.map(|count| count as u64).into_iter().chain([status.log_bytes]);
-        [node.to_string()].into_iter().chain(numbers.map(thousands)).collect()
+        let numbers = counts.map(|count| Some(count as u64)).into_iter();
+        let numbers = numbers.chain([Some(status.log_bytes), status.data_bytes]);
+        let cells = numbers.map(|number| number.map_or_else(|| "-".to_owned(), thousands));
+        [node.to_string()].into_iter().chain(cells).collect()
     };
     let verdict =
         if reply.ill.is_empty() && reply.problems().is_empty() { ", none is unhealthy" } else { "" };
     output::lines(["", &format!("groups: {}{verdict}", thousands(reply.groups as u64))])?;
-    let head = ["node", "replicas", "leads", "no leader", "moving", "unhealthy", "log bytes"];
-    output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
-    output::lines(reply.ill.iter().map(|UnhealthyGroup { id, nodes, text }| match &nodes[..] {
-        [] => format!("group {id}: {text}"),
-        [node] => format!("group {id} on node {node}: {text}"),
-        nodes => format!("group {id} on nodes {}: {text}", list(nodes)),
-    }))?;
-    if reply.has_more { output::line("further groups are unhealthy") } else { Ok(()) }
+    let head = ["node", "replicas", "leads", "no leader", "moving", "unhealthy", "log bytes", "data bytes"];
+    output::bytes(output::table(&head, &reply.nodes.iter().map(row).collect::<Vec<_>>()).as_bytes())
 }
 
 fn show(id: GroupId, group: &GroupSurvey) -> Result<(), Failure> {

@@ -16,6 +16,7 @@ use crate::cli::output::{self, thousands};
 use crate::cli::{Global, group};
 use crate::client::{Client, ClientError};
 use crate::path_prefix::without_prefix;
+use crate::problems::{Problem, Reports};
 
 /// Timeout for the response of a member. Short, so that a dead member does not delay the table.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,6 +47,7 @@ struct ClusterOverview {
     /// Says which of the given addresses belongs to which cluster, if they differ.
     #[serde(skip_serializing_if = "Option::is_none")]
     different_clusters: Option<String>,
+    problems: Vec<Problem>,
 }
 
 /// A member, and its own status if it responds.
@@ -95,7 +97,11 @@ pub(crate) async fn run(
     let groups = if has_groups { Some(global.client(GROUPS_TIMEOUT).groups().await) } else { None };
     let (groups, no_groups) =
         groups.transpose().map_or_else(|error| (None, Some(error)), |groups| (groups, None));
-    let cluster = ClusterOverview { members, nodes, quorum, groups, different_clusters };
+    let statuses = nodes.iter().flat_map(|seen| &seen.answer).map(|answer| &answer.node).collect();
+    let reports =
+        Reports { members: &members, nodes: statuses, quorum: quorum.as_ref(), groups: groups.as_ref() };
+    let problems = reports.problems();
+    let cluster = ClusterOverview { members, nodes, quorum, groups, different_clusters, problems };
     if global.json {
         output::json(&cluster)?
     } else {
@@ -255,7 +261,8 @@ fn print(cluster: &ClusterOverview, size_heading: Option<&str>, has_groups: bool
     // Cells without a heading are left out.
     head.extend(size_heading);
     output::bytes(output::table(&head, &rows).as_bytes())?;
-    output::lines(cluster.groups.iter().flat_map(GroupsReply::problems))?;
+    let unreachable = |seen: &Seen| Some(format!("node {}: {}", seen.member.id, seen.error.as_ref()?));
+    output::lines(cluster.nodes.iter().filter_map(unreachable))?;
     output::lines(cluster.different_clusters.clone())?;
     let is_plain =
         |quorum: &QuorumStatus| quorum.rule == QuorumRule::Majority && quorum.attributes.is_empty();
@@ -264,18 +271,16 @@ fn print(cluster: &ClusterOverview, size_heading: Option<&str>, has_groups: bool
         Some(quorum) => output::lines(quorum_lines(quorum, has_groups))?,
         None => {}
     }
-    if cluster.members.joint {
-        output::line("a membership change is in progress")?;
+    if let Some(groups) = &cluster.groups {
+        group::print_status(groups)?;
     }
-    for seen in &cluster.nodes {
-        if let Some(error) = &seen.error {
-            output::line(&format!("node {}: {error}", seen.member.id))?;
-        }
-        for alarm in seen.answer.iter().flat_map(|answer| &answer.node.alarms) {
-            output::line(&format!("node {}: {alarm}", seen.member.id))?;
-        }
-    }
-    cluster.groups.as_ref().map_or(Ok(()), group::print_status)
+
+    // Last, because the tables of a large cluster scroll away.
+    output::lines((!cluster.problems.is_empty()).then_some(""))?;
+    output::lines(cluster.problems.iter().map(|Problem { is_fault, text }| match is_fault {
+        true => format!("problem: {text}"),
+        false => format!("note: {text}"),
+    }))
 }
 
 /// Which voters must agree, and what follows from that.

@@ -3,7 +3,7 @@
 //! The page continues with another member if the one that served it dies. So members let each other's pages read
 //! `/v1/live`, and nothing else.
 //!
-//! The three files of the page are compiled into the program, and load nothing from other servers. The node asks all members for
+//! The files of the page are compiled into the program, and load nothing from other servers. The node asks all members for
 //! their status, so the page also works where a browser reaches a single member. The nodes keep the history.
 
 use std::convert::Infallible;
@@ -29,6 +29,7 @@ use super::error::ApiError;
 use super::{RETRY_AFTER_MS, UNBUFFERED, closed};
 use crate::groups::GroupsReply;
 use crate::path_prefix::without_prefix;
+use crate::problems::{Problem, Reports};
 
 /// Maximum number of concurrent event streams.
 const STREAMS_MAX: usize = 64;
@@ -48,6 +49,9 @@ const RECENT: Duration = Duration::from_secs(10);
 /// addresses are not listed.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                               connect-src http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// One script, so that the page needs no further request under a prefix. `page.js` comes last, because it starts the page.
+const SCRIPT: &str = concat!(include_str!("page/fleet.js"), include_str!("page/page.js"));
 
 /// State shared by all event streams of a node.
 #[derive(Debug, Clone)]
@@ -69,6 +73,7 @@ struct Shown {
     history: History,
     #[serde(skip_serializing_if = "Option::is_none")]
     groups: Option<GroupsReply>,
+    problems: Vec<Problem>,
 }
 
 /// One event stream.
@@ -97,7 +102,7 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
         .route("/", file("text/html; charset=utf-8", include_str!("page/page.html")))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("page/page.css")))
-        .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
+        .route("/page.js", file("text/javascript; charset=utf-8", SCRIPT))
 }
 
 /// Sends the [status of the cluster](quorate_node::ClusterStatus), with its quorums and its history, as a server-sent event, each second and
@@ -185,7 +190,12 @@ impl Live {
         let groups = async { Some(app.hosted.fleet()?.survey().await.into()) };
         let ((status, quorum), history, groups) =
             tokio::join!(biased; app.node.survey(), app.node.history(span), groups);
-        let status = serde_json::to_string(&Shown { status, quorum, history, groups });
+        let nodes = status.nodes.iter().map(|node| &node.status).collect();
+        let reports =
+            Reports { members: &status.members, nodes, quorum: Some(&quorum), groups: groups.as_ref() };
+        let problems = reports.problems();
+
+        let status = serde_json::to_string(&Shown { status, quorum, history, groups, problems });
         let event = Bytes::from(format!("data: {}\n\n", status.unwrap_or_else(|error| error.to_string())));
         *newest = Some((Instant::now(), event.clone()));
         event

@@ -236,6 +236,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
         &self,
         builder: Builder,
     ) -> BoxFuture<'static, Result<(H, Arc<dyn Hosted>), StartError>> {
+        let builder = builder.application(self.name, self.version);
         let (service, starting) = (self.clone(), self.storage.start((self.configure)(builder)));
         Box::pin(
             starting.map_ok(|started| (started.handle.clone(), RunningService::hosted(service, started))),

@@ -38,6 +38,11 @@ pub(super) struct CommandPermit<'a> {
 }
 
 impl FleetClient {
+    /// The number of commands of this node's callers that have no result yet.
+    pub(crate) fn commands_in_flight(&self) -> usize {
+        self.in_flight.lock().all.commands
+    }
+
     /// Admits a command if its group has less in flight than all groups leave free. So a stuck group takes at most about half of the
     /// remaining capacity, and other groups can still propose.
     pub(super) fn admit(&self, group: GroupId, bytes: usize) -> Result<CommandPermit<'_>, GroupError> {

@@ -113,6 +113,12 @@ impl FleetClient {
         self.catalog.lock().plans.groups.len()
     }
 
+    /// Whether the commands of a group get timestamps. Asks the application once for each group that this node knows.
+    pub(crate) fn has_clock(&self, group: GroupId) -> bool {
+        let ask = || (self.setup.clocks.has_clock)(group);
+        self.catalog.plan(group).map_or_else(ask, |plan| *plan.has_clock.get_or_init(ask))
+    }
+
     /// The minimum interval of background work that visits all groups.
     pub(crate) fn scan_interval(&self) -> Duration {
         Duration::from_millis(self.group_count() as u64 * SCAN_MS_PER_GROUP).min(SCAN_INTERVAL_MAX)

@@ -15,7 +15,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// The deadline of one call, and the exponential back-off between its attempts.
 pub(crate) struct RetryBudget {
-    began: Instant,
+    pub(crate) began: Instant,
     pub(crate) deadline: Instant,
     backoff: Backoff,
 }

@@ -84,6 +84,7 @@ impl FleetClient {
                 Some(current) => plan = current,
             }
             to = next_target(&plan, to, leader);
+            self.inner().leadership.count_retry();
         };
         Err(if may_have_effect { budget.unknown(group) } else { error })
     }

@@ -9,11 +9,12 @@ use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
 use quorate::sessions::RequestId;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::error::NotAccepted;
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::member::NodeId;
+use crate::api::metrics::Meter;
 use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::locations::hosting_node;
@@ -208,7 +209,7 @@ impl<S: StateMachine> Group<S> {
         let machine = if is_stale {
             self.client.read_stale(self.id, &mut budget).await?.1
         } else {
-            Box::pin(self.client.read(self.id, false, &mut budget)).await?
+            self.current_state(false, &mut budget).await?
         };
         // A group whose transaction hangs must not take a thread for each of its readers.
         self.read_locked(&machine, &budget, |_| ()).await?;
@@ -346,7 +347,7 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<LogCommand, GroupError> {
         let node = self.client.node.inner();
         let version = &node.local.state().version;
-        let uses_time = self.client.setup.wake_version.is_some();
+        let uses_time = self.client.has_clock(self.id);
         let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
 
         let encode = move || LogCommand::for_cluster::<S>(&command, uses_time, version.get(), bytes_max);
@@ -360,8 +361,13 @@ impl<S: StateMachine> Group<S> {
         frees_space: bool,
         budget: RetryBudget,
     ) -> Result<EncodedResponse, GroupError> {
-        let version = &self.client.inner().local.state().version;
-        match Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await {
+        let node = self.client.inner();
+        let began = budget.began;
+        let result = Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await;
+        record(node.proposals.meter(), began, &result);
+
+        let version = &node.local.state().version;
+        match result {
             Err(GroupError::NoResponse { cause }) => {
                 Err(GroupError::NoResponse { cause: explain::<S>(cause, version) })
             }
@@ -392,8 +398,19 @@ impl<S: StateMachine> Group<S> {
         read: impl FnOnce(&S) -> T,
     ) -> Result<(T, u64), GroupError> {
         let mut budget = self.client.budget();
-        let machine = Box::pin(self.client.read(self.id, by_lease, &mut budget)).await?;
+        let machine = self.current_state(by_lease, &mut budget).await?;
         self.read_locked(&machine, &budget, read).await
+    }
+
+    /// The local state for a linearizable read of the application.
+    async fn current_state(
+        &self,
+        by_lease: bool,
+        budget: &mut RetryBudget,
+    ) -> Result<Arc<ReplicaState>, GroupError> {
+        let result = Box::pin(self.client.read(self.id, by_lease, budget)).await;
+        record(self.client.inner().reads.meter(), budget.began, &result);
+        result
     }
 
     /// Runs `read` under the read lock of the state, and adds the index of that.
@@ -415,6 +432,16 @@ impl<S: StateMachine> Group<S> {
             }
             timeout_at(budget.deadline, changed).await.map_err(|_| budget.timeout(self.id))?;
         }
+    }
+}
+
+/// Counts a call in the metrics of the node.
+///
+/// A call for a group that does not exist, or that another node serves, is left out. Applications look for their groups in this way, and
+/// an alert on failures would fire for a healthy cluster.
+fn record<T>(meter: &Meter, began: Instant, result: &Result<T, GroupError>) {
+    if !matches!(result, Err(GroupError::NotFound { .. } | GroupError::NotHere { .. })) {
+        meter.record(began.elapsed(), result);
     }
 }
 

@@ -29,7 +29,7 @@ use crate::fleet::operations::recovery::superseded::SupersededTask;
 use crate::fleet::operations::repair::Repair;
 use crate::fleet::operations::timers::TimerTask;
 use crate::fleet::operations::verify::GroupVerifier;
-use crate::fleet::runtime::context::{Setup, options_of};
+use crate::fleet::runtime::context::{Clocks, Setup, options_of};
 use crate::fleet::runtime::driver::{FleetDriver, OpenedReplicas};
 use crate::fleet::runtime::reclaim::keep_reclaiming;
 use crate::fleet::store::engine::slots::{OpenEngine, Slots};
@@ -86,7 +86,7 @@ pub(super) fn start_groups(
     node: Node<()>,
     catalog: Arc<Catalog>,
     states: StateSource,
-    wake_version: Option<u32>,
+    clocks: Clocks,
 ) -> BoxFuture<'static, Result<TimedClient, StartError>> {
     Box::pin(async move {
         if builder.members.is_empty() && node.inner().is_rejoining() {
@@ -103,7 +103,7 @@ pub(super) fn start_groups(
         let dir = builder.data_dir.clone();
         let timeout = builder.timeouts.request;
         let (progress, loads) = mpsc::channel(1);
-        let opening = start_driver(builder, limits, node.clone(), catalog, states, wake_version, progress);
+        let opening = start_driver(builder, limits, node.clone(), catalog, states, clocks, progress);
         let client = match Box::pin(opening).await {
             Ok(client) => TimedClient::new(client, timeout),
             Err(error) => {
@@ -141,7 +141,7 @@ async fn start_driver(
     node: Node<()>,
     catalog: Arc<Catalog>,
     states: StateSource,
-    wake_version: Option<u32>,
+    clocks: Clocks,
     progress: mpsc::Sender<()>,
 ) -> Result<FleetClient, StartError> {
     if node.is_log_only() {
@@ -150,7 +150,7 @@ async fn start_driver(
 
     let is_returning = read_is_returning(&builder).await?;
     let storage = open_storage(&builder, &node, limits, states).await?;
-    let setup = new_setup(&builder, limits, &node, catalog, &storage, wake_version, is_returning);
+    let setup = new_setup(&builder, limits, &node, catalog, &storage, clocks, is_returning);
 
     let opening = with_checkpoints(&setup, &builder, &node).await;
     let opened = open_replicas(opening, progress, builder.bind_timeout).await;
@@ -177,7 +177,7 @@ fn new_setup(
     node: &Node<()>,
     catalog: Arc<Catalog>,
     storage: &OpenStorage,
-    wake_version: Option<u32>,
+    clocks: Clocks,
     is_returning: bool,
 ) -> Setup {
     let state = node.inner().local.state();
@@ -187,7 +187,7 @@ fn new_setup(
         options: options_of(builder),
         limits,
         new_state: storage.new_state.clone(),
-        wake_version,
+        clocks,
         timers: Arc::default(),
         deduplication: Default::default(),
         command_types: state.command_types().cloned(),

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::task::Waker;
 
 use quorate::rt::nonpoison::Mutex;
@@ -58,6 +58,8 @@ pub(crate) struct CatalogView {
     pub(crate) chosen: BTreeMap<GroupId, (Placement, Instant)>,
     /// On the leader: the members that should take no further replicas, by the balancer's last survey of their disks.
     pub(crate) without_room: BTreeSet<NodeId>,
+    /// Since when the balancer of this node has missed each silent member. It is outdated once another node leads.
+    pub(crate) silent_since: BTreeMap<NodeId, Instant>,
     /// The groups that changed since the driver looked. `None` if any may have.
     pub(crate) changed: Option<BTreeSet<GroupId>>,
     /// Woken at the next change.
@@ -91,6 +93,9 @@ pub(crate) struct Plans {
     /// Whether a change of version 2 was applied. The header of a snapshot tells it.
     #[serde(skip)]
     pub(crate) is_version_2: bool,
+    /// Counts the moves that have ended, for the history. Not replicated.
+    #[serde(skip)]
+    pub(crate) moves_ended: u64,
 }
 
 /// One group in the catalog.
@@ -126,6 +131,9 @@ pub(crate) struct GroupPlan {
     /// Not replicated.
     #[serde(skip)]
     pub(crate) leader: Arc<LeaderHint>,
+    /// Whether its state has a clock, once this node has asked the application. Not replicated.
+    #[serde(skip)]
+    pub(crate) has_clock: OnceLock<bool>,
 }
 
 /// What this node knows about the leader of a group.
@@ -262,6 +270,14 @@ impl Catalog {
     }
 }
 
+impl CatalogView {
+    /// On the leader: for each silent member, the seconds until the balancer replaces its replicas.
+    pub(crate) fn replacement_seconds(&self) -> BTreeMap<NodeId, u64> {
+        let left = |since: &Instant| self.plans.balancing.absence_max.saturating_sub(since.elapsed());
+        self.silent_since.iter().map(|(node, since)| (*node, left(since).as_secs())).collect()
+    }
+}
+
 impl Plans {
     pub(crate) fn apply(&mut self, index: u64, change: CatalogCommand) -> Result<u64, GroupError> {
         self.is_version_2 |= change.needs_version_2();
@@ -284,6 +300,8 @@ impl Plans {
                 Ok(plan.revision)
             }
             CatalogCommand::Settle { group, revision } => {
+                let is_ending = |plan: &Arc<GroupPlan>| plan.is_moving && plan.revision == revision;
+                self.moves_ended += u64::from(self.groups.get(&group).is_some_and(is_ending));
                 let plan = self.plan_mut(group)?;
                 if plan.revision == revision {
                     (plan.is_moving, plan.before_move, plan.move_began) = (false, None, None);
@@ -394,6 +412,7 @@ impl GroupPlan {
             skipped: Vec::new(),
             before_move: None,
             leader: Arc::default(),
+            has_clock: OnceLock::new(),
         };
         if plan.is_seeded {
             plan.place(index, placement);

@@ -1,6 +1,6 @@
 //! The public data types of a fleet: placements, limits, snapshots and status. The names of serialized fields are part of the JSON API.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -238,6 +238,35 @@ pub struct FleetStatus {
     pub snapshots_waiting: usize,
     /// Snapshots above 512 KiB that are arriving.
     pub snapshots_arriving: usize,
+    /// Groups that this node leads with a quorum, and whose other voters could not elect a leader. Groups with one or two voters never can,
+    /// and do not count.
+    pub without_successor: usize,
+    /// Size of the replicas on this node; see [`GroupLoad::bytes`]. `None` from release 0.1.4.
+    pub data_bytes: Option<u64>,
+    /// Entries of all replicas that are committed, and not applied yet.
+    pub unapplied_entries: u64,
+    /// For each node that responds: the most entries that it lacks of one group that this node leads. Replicas that a move is adding do
+    /// not count.
+    pub lag_entries: BTreeMap<NodeId, u64>,
+    /// The five largest groups that this node leads, largest first.
+    pub largest: Vec<GroupLoad>,
+    /// The five groups with the most writes that this node leads, busiest first.
+    pub busiest: Vec<GroupLoad>,
+    /// On the leader of the catalog: for each member that does not respond, the seconds until [`Balancing::absence_max`] is over.
+    pub replacement_seconds: BTreeMap<NodeId, u64>,
+}
+
+/// The size and the writes of one group, as its leader sees them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GroupLoad {
+    /// The group.
+    pub id: GroupId,
+    /// Size of its state on disk. For a state in memory, the size of its newest snapshot and of its entries in the log.
+    pub bytes: u64,
+    /// Its rate of writes, measured over the last five to forty seconds.
+    pub writes_per_minute: u64,
 }
 
 /// Events of all groups on a node, since it started.
@@ -249,6 +278,9 @@ pub struct Counters {
     pub proposals: u64,
     /// Elections that it started.
     pub elections: u64,
+    /// Times that it started elections because a leader fell silent. Elections within ten election timeouts count as one, because the
+    /// failure of one node causes an election in each group that it led.
+    pub failovers: u64,
     /// Leaderships that it lost or transferred.
     pub step_downs: u64,
     /// Coalesced heartbeats that it sent. Each stands for the heartbeats of many groups to one node.

@@ -40,7 +40,7 @@ impl TimerTask {
         let task = Self {
             preparer: client.preparer.clone(),
             requests: client.requests.clone(),
-            wake_version: client.setup.wake_version.unwrap_or_default(),
+            wake_version: client.setup.clocks.wake_version,
             within: client.setup.options.election_timeout_max.saturating_mul(2),
             queue: client.setup.timers.clone(),
             in_flight: Semaphore::new(WAKES_IN_FLIGHT_MAX),

@@ -32,7 +32,7 @@ use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
 use crate::node::untyped::UntypedNode;
 use crate::state::application::command::unpanicked;
 use crate::state::application::error::StateError;
-use crate::state::checks::audit::{Audited as _, Checkpoint};
+use crate::state::checks::audit::Checkpoint;
 use crate::state::checks::command_types::CommandTypes;
 use crate::storage::groups_folder::GroupSnapshots;
 use crate::storage::spool::Spool;
@@ -58,8 +58,7 @@ pub(crate) struct Setup {
     pub(crate) options: Options,
     pub(crate) limits: Limits,
     pub(crate) new_state: NewState,
-    /// The command version of wake entries. `None` if the states have no clock.
-    pub(crate) wake_version: Option<u32>,
+    pub(crate) clocks: Clocks,
     pub(crate) timers: Arc<TimerQueue>,
     pub(crate) deduplication: NodeUsage,
     pub(crate) command_types: Option<Arc<CommandTypes>>,
@@ -73,6 +72,15 @@ pub(crate) struct Setup {
     pub(crate) checkpoints: Arc<BTreeMap<Key, Checkpoint>>,
     #[cfg(feature = "testing")]
     pub(crate) probe: Option<Arc<super::probe::FleetProbe>>,
+}
+
+/// How the states use the time.
+#[derive(Clone)]
+pub(crate) struct Clocks {
+    /// The command version of wake entries.
+    pub(crate) wake_version: u32,
+    /// Whether the commands of a group get timestamps. It may create an empty state, because a node without a replica stamps them too.
+    pub(crate) has_clock: Arc<dyn Fn(GroupId) -> bool + Send + Sync>,
 }
 
 /// Everything in the driver but the replicas.
@@ -110,6 +118,8 @@ pub(crate) struct DriverContext {
     /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
     pub(crate) ended: Vec<(Key, Arc<ReplicaState>)>,
     pub(crate) counters: Counters,
+    /// From when an election counts as another [failover](Counters::failovers).
+    pub(crate) next_failover: Time,
     /// The followers that lacked entries at the last status, by the keys of their leaders.
     pub(crate) lagging: Lasting<(Key, LagPosition)>,
     /// The progress of these followers.
@@ -210,12 +220,6 @@ impl Setup {
         initial_members: GroupMembership,
     ) -> Result<ReplicaState, StateError> {
         let state = ReplicaState::new(&self.new_state, group, initial_members)?;
-        // A node without a replica stamps commands too, and cannot ask this state.
-        if state.application().wake_version().is_some() && self.wake_version.is_none() {
-            return Err(StateError::wrong_program(
-                "its state has a clock, and that of group 0 has none; give all states a clock",
-            ));
-        }
         state.count_in(&self.deduplication);
         state.publish();
         Ok(state.with_command_types(self.command_types.clone()))

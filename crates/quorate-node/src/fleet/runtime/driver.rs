@@ -179,6 +179,8 @@ pub(crate) struct FleetDriver {
     /// When the leaders may next evict sessions of clients.
     next_eviction: Time,
     next_memory_count: Time,
+    /// When the rates of writes were last measured.
+    rates_measured: Time,
 
     /// Since when writes wait for the disk without any becoming durable.
     disk_waits_since: Option<Time>,
@@ -258,6 +260,7 @@ impl FleetDriver {
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
+            next_failover: Time::ZERO,
             lagging: Default::default(),
             catch_up: Default::default(),
             window: SharedWindow::new(&setup.options),
@@ -294,6 +297,7 @@ impl FleetDriver {
             next_expiry: Time::ZERO + EXPIRY_INTERVAL,
             next_eviction: Time::ZERO,
             next_memory_count: Time::ZERO,
+            rates_measured: Time::ZERO,
             disk_waits_since: None,
             durable_signal,
             has_log_changed: true,

@@ -43,6 +43,7 @@ use self::messages::WaitingResponse;
 use self::moves::FollowedPlan;
 use self::snapshot_building::Building;
 use self::snapshot_receiving::Receiving;
+use self::status::WriteRate;
 use super::context::{DriverContext, JobResult, Synced, UnsyncedWrite};
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId, extend};
@@ -99,6 +100,7 @@ pub(crate) struct GroupReplica {
     first_campaign: Option<FirstCampaign>,
     leading: Leading,
     following: Following,
+    pub(crate) writes: WriteRate,
 
     readers: Vec<WaitingReader>,
     /// The time under which the driver keeps this replica among its deadlines.
@@ -251,8 +253,9 @@ impl GroupReplica {
         // Thousands of groups elect at once, so only faults are logged by default.
         tracing::debug!(group = self.group, replica_id = %self.replica_id(), ?event);
         match event {
+            Event::Campaign { pre: true, .. } => self.note_pre_vote(),
             Event::Campaign { pre: false, .. } => {
-                context.counters.elections += 1;
+                self.count_election(context);
                 self.back_off(context);
             }
             Event::Leading(_) => self.end_campaign(),

@@ -249,6 +249,11 @@ impl CommandTypes {
         is_checked && (self.is_mixed.load(Ordering::Relaxed) || self.has_new_positions(command))
     }
 
+    /// Identifies the program of this node.
+    pub(crate) fn own_program(&self) -> Option<&str> {
+        self.own.id.as_deref()
+    }
+
     /// The program of a member, if it is another one. A member that was never heard of, or that last ran 0.1.3, compares its program when
     /// it starts.
     pub(crate) fn other_program(&self, member: NodeId) -> Option<String> {

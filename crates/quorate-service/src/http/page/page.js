@@ -15,8 +15,15 @@ const NOTICE_MAX = 3000;
 const EVENTS_MAX = 100;
 /** Number of runs that are kept. */
 const RUNS_MAX = 128;
-/** Alarms about the node that raises them. Others name the node that they are about. */
-const OWN_ALARMS = ["no_leader", "no_space", "disk_hangs", "slow_disk", "apply_stalls", "repairing", "damaged_state", "snapshot_failed", "certificate", "backup", "ill_groups", "near_limit"];
+/** Seconds for which a failed request changes the headline. */
+const FAILURE_SECONDS = 10;
+/** Members up to which each has a lane, and the table of the nodes is open. */
+const SMALL_MAX = 9;
+/** Alarms that are about the cluster, or name their node. Others are about the node that raises them. */
+const CLUSTER_ALARMS = ["silent_member", "no_successor", "falls_behind", "broken_link", "mixed_versions"];
+/** Alarms that a planned change raises. */
+const PLANNED_ALARMS = ["membership_change", "mixed_versions"];
+const WORKS = "The cluster works";
 
 /** What each process of a node has recorded. Its times count from `start`, which is on the clock of the browser. */
 const runs = new Map();
@@ -29,6 +36,10 @@ let happened = [];
 /** The time of the slot that the reader points at; null for the present. */
 let pointed = null;
 let cluster = null;
+/** The name of the application, if it has given one. */
+let application;
+/** Whether the application has many groups. */
+let isFleet = false;
 /** Where this page is served. An embedded service has a path prefix. */
 const home = location.origin + location.pathname.replace(/\/+$/, "");
 /** An embedded page shares the storage with the pages of its application. */
@@ -127,7 +138,7 @@ function askForToken() {
 
 // Understanding
 
-function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} }, history, groups }, origin) {
+function show({ members, nodes: reports, quorum = { rule: "majority", attributes: {} }, history, groups, problems }, origin) {
   const at = (heard = Date.now());
   const nodes = reports.map((report) => report.status);
   const newest = nodes.reduce((newest, node) => (node.term > newest.term ? node : newest));
@@ -135,11 +146,13 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
   const known = members.members.map((member) => {
     const node = nodes.find((node) => node.id === member.id);
     const [attributes, resources] = [quorum.attributes[member.id], history?.resources[member.id]];
-    return { ...member, node, role: roleOf(member, node), attributes, resources };
+    return { ...member, node, role: roleOf(member, node), attributes, resources, program: quorum.programs?.[member.id] };
   });
   // Another cluster may have the same addresses and ids.
   if (cluster !== null && newest.cluster_id !== cluster) [runs, seen].forEach((map) => map.clear());
   cluster = newest.cluster_id;
+  isFleet = Boolean(groups);
+  application = known.find(({ program }) => program?.name)?.program.name;
   for (const run of history?.runs ?? []) remember(run, at - history.now_ms + run.start_ms);
   for (const report of reports) seen.set(report.status.id, { at, ...report });
   forget(at);
@@ -153,7 +166,7 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
   origins = [...new Set([origin, ...others, home])];
   failures = 0;
 
-  draw({ at, leader, term: newest.term, quorum, groups }, known, nodes, members.joint, origin);
+  draw({ at, leader, term: newest.term, quorum, groups, problems: problems ?? alarmsOf(nodes) }, known, nodes, members.joint, origin);
 }
 
 /** Adds a piece of a run. */
@@ -223,7 +236,8 @@ function slot(at, byNode, known, before) {
   // A follower that catches up commits more than the cluster does.
   const witnesses = leading ? [leading] : samples.filter(({ leader }) => leader !== null);
   const commits = witnesses.length === 0 ? 0 : Math.min(...witnesses.map((sample) => rate(sample, sample.commits)));
-  const [slowest, lag] = Object.entries(leading?.lag ?? {}).sort(([, one], [, other]) => other - one)[0] ?? [];
+  const lags = [...Object.entries(leading?.lag ?? {}), ...samples.map(({ group_lag }) => group_lag).filter(Boolean)];
+  const [slowest, lag] = lags.sort(([, one], [, other]) => other - one)[0] ?? [];
   const roleThen = (id) => {
     if (byNode.has(id)) return byNode.get(id).role;
     if (leading?.silent.includes(id)) return "silent";
@@ -233,10 +247,16 @@ function slot(at, byNode, known, before) {
     const last = before?.roles.get(id);
     return last === "leader" || before?.byNode.has(id) ? "silent" : last;
   };
-  const roles = new Map(known.map(({ id }) => [id, roleThen(id)]));
+  const roles = new Map(withLanes(known).map(({ id }) => [id, roleThen(id)]));
   const failed = sum(samples.map((sample) => rate(sample, sample.failures)));
   const [writes, reads, hasLeader] = [load("writes"), load("reads"), witnesses.length > 0];
-  return { at, isKnown: true, hasLeader, commits, writes, reads, failed, lag, slowest, roles, byNode };
+  // The log of a fleet's catalog has none of the writes to its groups.
+  return { at, isKnown: true, hasLeader, commits: isFleet ? writes.rate : commits, writes, reads, failed, lag, slowest, roles, byNode };
+}
+
+/** The members whose roles are drawn. The learners of a large cluster only ever follow. */
+function withLanes(known) {
+  return known.length <= SMALL_MAX ? known : known.filter(({ kind }) => kind === "voter");
 }
 
 /** The latency in milliseconds that this number of requests did not exceed. */
@@ -256,6 +276,7 @@ function story() {
   );
   const rows = [];
   const [kinds, silent, raised] = [new Map(), new Set(), new Map()];
+  const what = isFleet ? " the catalog" : "";
   let led;
   for (const event of events.sort((one, other) => one.at - other.at)) {
     const { at, run, member, term, kind, text } = event;
@@ -268,8 +289,9 @@ function story() {
         break;
       case "elected":
         if (led && (term - led.term || member - led.member) <= 0) break;
-        if (!led) add("leader", `Node ${member} leads`, `term ${term}`);
-        else add("election", `Node ${member} ${member === led.member ? "leads again" : `took over from node ${led.member}`}`, `term ${term}`);
+        if (!led) add("leader", `Node ${member} leads${what}`, `term ${term}`);
+        else if (member === led.member) add("election", `Node ${member} leads${what} again`, `term ${term}`);
+        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}`);
         led = event;
         break;
       case "added":
@@ -281,6 +303,7 @@ function story() {
       case "removed":
         if (kinds.get(member) !== null) add("member", `Node ${member} was removed`);
         kinds.set(member, null);
+        silent.delete(member);
         break;
       case "silent":
         // A new leader notices again what the last one knew.
@@ -290,9 +313,16 @@ function story() {
       case "responds":
         if (silent.delete(member)) add("member", `Node ${member} responds again`);
         break;
+      case "moved":
+        add("member", `${counted(event.moves, "move")} of replicas or leaders ended`);
+        break;
       case "raised": {
+        // The event of the silent member is the cause. Each other node would repeat it for its groups.
+        if (event.alarm === "ill_groups" && silent.size > 0) break;
         const isShared = (row) => row.alarm?.text === text && at - row.at < NOTICE_MAX && !row.alarm.ids.includes(run.node);
-        if (!rows.some(isShared)) add("alarm");
+        // Each node lacks a leader for a moment after its start.
+        const isPlanned = PLANNED_ALARMS.includes(event.alarm) || (event.alarm === "no_leader" && event.at_ms < ELECTION_MAX);
+        if (!rows.some(isShared)) add(isPlanned ? "member" : "alarm");
         const row = rows.find(isShared) ?? rows.at(-1);
         row.alarm = { kind: event.alarm, text, ids: [...(row.alarm?.ids ?? []), run.node].sort((one, other) => one - other) };
         row.text = alarmText(row.alarm);
@@ -317,19 +347,30 @@ function roleOf(member, node) {
 
 function draw(sample, known, nodes, isJoint, origin) {
   document.body.classList.remove("old");
-  say("#source", `Live from ${new URL(origin).host}`);
+  say("#source", `${application ? `${application} · ` : ""}Live from ${new URL(origin).host}`);
   const noCluster = `Bootstrap one with the command init, or let node ${nodes[0].id} join one with the command join.`;
-  const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : withGroups(verdict(sample, known, isJoint), sample.groups);
+  const [headline, summary] = known.length === 0 ? ["No cluster yet", noCluster] : overallVerdict(sample, known, isJoint);
   tell(headline, summary);
-  const alarms = alarmsOf(nodes);
-  say("#advice", advice(headline, known, alarms));
+  say("#advice", advice(headline, known, sample.problems));
   // A screen reader reads the list again when it changes.
-  keep($("#alarms"), alarms, (text) => text, () => document.createElement("li"), say);
-  keep($("#members"), known, ({ id }) => id, () => copy("#member"), drawMember);
+  keep($("#alarms"), sample.problems, ({ text }) => text, () => copy("#problem"), drawProblem);
+  keep($("#members"), withLanes(known), ({ id }) => id, () => copy("#member"), drawMember);
   drawCharts();
   keep($("#nodes tbody"), known, ({ id }) => id, () => copy("#node"), drawNode);
   keep($("#events ol"), [...happened].reverse(), ({ key }) => key, () => copy("#event"), drawEvent);
-  drawGroups(sample.groups);
+  say("#nodes-heading", known.length <= SMALL_MAX ? "Nodes" : `All ${known.length} nodes`);
+  if ($("#nodes tbody").dataset.isSmall !== String(known.length <= SMALL_MAX)) $("#nodes details").open = known.length <= SMALL_MAX;
+  $("#nodes tbody").dataset.isSmall = known.length <= SMALL_MAX;
+  drawFleet(sample.groups, known);
+}
+
+/** The verdict, with the groups of a fleet. Even a cluster without any fault does not work for a client whose requests fail. */
+function overallVerdict(sample, known, isJoint) {
+  const ofMembers = verdict(sample, known, isJoint);
+  const [headline, summary] = sample.groups ? fleetVerdict(ofMembers, sample.groups, sample.problems) : ofMembers;
+  const failed = Math.round(sum(slots.slice(-FAILURE_SECONDS).map(({ failed }) => failed ?? 0)));
+  if (failed === 0) return [headline, summary];
+  return [headline === WORKS ? "Some requests fail" : headline, `${summary} ${counted(failed, "request")} failed in the last ten seconds.`];
 }
 
 /** Whether the cluster works, and what it can bear. */
@@ -351,45 +392,30 @@ function verdict({ at, leader, term, quorum }, known, isJoint) {
   if (quorum.can_commit === false) return ["Writes fail", `${leads}, but too few of them can store writes.`];
   const isFull = known.some(({ id, node }) => id === leader && node?.alarms.some(({ kind }) => kind === "no_space"));
   if (isFull) return ["Writes fail", `${leads}, but disk space is short: only deletions are accepted.`];
-  if (isJoint) return ["The cluster works", `${leads}. A membership change is in progress.`];
-  if (voters.length === 1) return ["The cluster works", `Node ${leader} is the only voter: if it fails, writes fail.`];
+  if (isJoint) return [WORKS, `${leads}. A membership change is in progress.`];
+  if (voters.length === 1) return [WORKS, `Node ${leader} is the only voter: if it fails, writes fail.`];
   const spare = live - needed;
   // Voters that respond may still be unable to vote, for example because a disk hangs.
   const hangs = ({ node }) => node?.alarms.some(({ kind }) => kind === "disk_hangs");
   const hasUnfit = spare > 0 && (quorum.could_elect === false || voters.some(hangs));
   if (quorum.rule !== "majority" || hasUnfit) {
     const next = quorum.could_elect ? "another voter can take over" : "no other voter can take over";
-    return ["The cluster works", `${leads}. If node ${leader} fails, ${next}.`];
+    return [WORKS, `${leads}. If node ${leader} fails, ${next}.`];
   }
   if (spare <= 0) {
-    return ["The cluster works", `${leads}: if one more fails, writes fail.`];
+    return [WORKS, `${leads}: if one more fails, writes fail.`];
   }
-  return ["The cluster works", `${leads}: ${spare} more may fail.`];
-}
-
-/** Adds the groups of an application that has many. The verdict is about the node's own group, which only lists the others. */
-function withGroups([headline, summary], groups) {
-  if (!groups) return [headline, summary];
-  const counts = groupCounts(groups);
-  if (headline === "The cluster works" && groups.without_quorum > 0) headline = "Some groups have no quorum";
-  if (headline === "The cluster works" && (counts.length > 0 || groups.ill.length > 0)) headline = "Some groups are unhealthy";
-  return [headline, [...counts, `Catalog of the groups: ${summary}`].join(" ")];
-}
-
-/** Sentences for the counts that are not zero. */
-function groupCounts({ groups, without_quorum, under_replicated }) {
-  const counts = [["without a quorum", without_quorum], ["that lack a copy", under_replicated]];
-  return counts.filter(([, count]) => count > 0).map(([what, count]) => `Groups ${what}: ${number(count)} of ${number(groups)}.`);
+  return [WORKS, `${leads}: ${spare} more may fail.`];
 }
 
 /** The heading of the alarms. An alarm follows its cause by a moment, so their absence alone does not mean that all is well. */
-function advice(headline, known, alarms) {
-  if (alarms.length > 0) return "What to do";
-  const isHealthy = headline === "The cluster works" && known.every(({ role }) => role !== "silent");
+function advice(headline, known, problems) {
+  if (problems.length > 0) return problems.some(({ is_fault }) => is_fault) ? "What to do" : "What is happening";
+  const isHealthy = headline === WORKS && known.every(({ role }) => role !== "silent");
   return isHealthy ? "No alarms: there is nothing to do." : "";
 }
 
-/** The texts of all alarms, each once. */
+/** All alarms, each once. A member with release 0.1.4 does not tell their causes. */
 function alarmsOf(nodes) {
   const raised = new Map();
   for (const node of nodes) {
@@ -397,11 +423,19 @@ function alarmsOf(nodes) {
       raised.set(text, { kind, ids: [...(raised.get(text)?.ids ?? []), node.id] });
     }
   }
-  return [...raised].map(([text, { kind, ids }]) => alarmText({ kind, text, ids }));
+  return [...raised].map(([text, { kind, ids }]) => ({ is_fault: true, text: alarmText({ kind, text, ids }) }));
 }
 
 function alarmText({ kind, text, ids }) {
-  return OWN_ALARMS.includes(kind) ? `Node${ids.length > 1 ? "s" : ""} ${ids.join(", ")}: ${text}` : sentence(text);
+  return CLUSTER_ALARMS.includes(kind) ? sentence(text) : `Node${ids.length > 1 ? "s" : ""} ${ids.join(", ")}: ${text}`;
+}
+
+/** Stresses the cause, which is the first of several sentences. */
+function drawProblem(row, { is_fault, text }) {
+  const end = text.endsWith(".") ? text.indexOf(". ") + 1 : 0;
+  row.className = is_fault ? "fault" : "";
+  say(row.querySelector("b"), text.slice(0, end));
+  say(row.querySelector("span"), text.slice(end));
 }
 
 function duration(ms) {
@@ -553,7 +587,7 @@ function drawShapes(row, shapes) {
 function drawMember(row, { id, role }) {
   row.className = role;
   say(row.querySelector("h2"), `Node ${id}`);
-  say(row.querySelector(".role"), role === "silent" ? "does not respond" : role);
+  say(row.querySelector(".role"), role === "silent" ? "does not respond" : isFleet && role === "leader" ? "catalog leader" : role);
 }
 
 /** The roles of a member: a high bar while it leads, a low one while it follows, a thin line while it is silent. */
@@ -567,7 +601,7 @@ function lane(id) {
     });
 }
 
-function drawNode(row, { id, node, role, kind, attributes, resources, member, matched, lag, last_contact_ms }) {
+function drawNode(row, { id, node, role, kind, attributes, resources, program, member, matched, lag, last_contact_ms }) {
   row.className = role;
   say(row.querySelector("b"), `Node ${id}`);
   const link = row.querySelector("a");
@@ -586,26 +620,10 @@ function drawNode(row, { id, node, role, kind, attributes, resources, member, ma
     size(resources?.free_bytes),
     size(resources?.memory_bytes),
     resources && !attributes?.log_only ? backup : "–",
+    [program?.name, program?.version || program?.build.slice(0, 8)].filter(Boolean).join(" ") || "–",
     node?.version || "–",
   ];
   drawCells(row, cells, "#nodes");
-}
-
-/** Shows the groups of an application that has many. */
-function drawGroups(groups) {
-  $("#groups").hidden = !groups;
-  if (!groups) return;
-  const isHealthy = groups.ill.length === 0 && groupCounts(groups).length === 0;
-  say("#groups h2", `Groups: ${number(groups.groups)}${isHealthy ? ", none is unhealthy" : ""}`);
-  const where = (nodes) => (nodes.length === 0 ? "" : ` on node${nodes.length > 1 ? "s" : ""} ${nodes.join(", ")}`);
-  const unhealthy = groups.ill.map(({ id, nodes, text }) => `Group ${id}${where(nodes)}: ${text}`);
-  if (groups.has_more) unhealthy.push("Further groups are unhealthy.");
-  keep($("#groups ul"), unhealthy, (text) => text, () => document.createElement("li"), say);
-  keep($("#groups tbody"), Object.entries(groups.nodes), ([id]) => id, () => copy("#replicas"), (row, [id, node]) => {
-    say(row.querySelector("b"), `Node ${id}`);
-    const counts = [node.replicas, node.leading, node.without_leader, node.moving, node.ill_count];
-    drawCells(row, [...counts.map(number), size(node.log_bytes)], "#groups");
-  });
 }
 
 /** Fills the cells after the heading of a row. */
@@ -660,7 +678,7 @@ function keep(list, values, keyOf, create, update) {
 function tell(headline, summary) {
   say("#headline", headline);
   say("#summary", summary);
-  document.title = `${headline} · Quorate`;
+  document.title = `${headline} · ${application ?? "Quorate"}`;
 }
 
 /** Sets a text if it differs, so that a selection stays, and a screen reader reads it once. */

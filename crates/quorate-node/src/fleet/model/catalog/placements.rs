@@ -42,6 +42,10 @@ impl Placements for CatalogPlacements {
             .collect()
     }
 
+    fn moves_ended(&self) -> u64 {
+        self.catalog.lock().plans.moves_ended
+    }
+
     fn groups_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<GroupId> {
         let groups = &self.catalog.lock().plans.groups;
         let held = groups

@@ -69,6 +69,7 @@ impl Observations {
         self.full.retain(|_, at| at.elapsed() < report_time);
         self.stopped.retain(|_, at| at.elapsed() < report_time);
         self.silent.sample(topology.nodes_where(|it| !it.responds()));
+        client.catalog.lock().silent_since = self.silent.starts().clone();
         self.filled
             .sample(topology.nodes_where(|it| it == Availability::Full).chain(self.nearly_full.clone()));
 

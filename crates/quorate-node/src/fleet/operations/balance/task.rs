@@ -86,6 +86,9 @@ impl Balancer {
     }
 
     async fn run(mut self, weak: &WeakClient) {
+        if let Some(client) = weak.upgrade() {
+            client.catalog.lock().silent_since.clear();
+        }
         // At first, a new leader has heard only from a quorum.
         sleep(weak.timeout).await;
         while let Some(client) = weak.upgrade() {

@@ -8,7 +8,7 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::sleep;
 
 use super::survey::Surveys;
-use crate::api::alarm::AlarmKind;
+use crate::api::alarm::{AlarmKind, SEE_STATUS};
 use crate::api::status::Role;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::catalog::GROUPS_MAX;
@@ -60,9 +60,7 @@ impl HealthAlarm {
             self.named = unhealthy.iter().copied().find(|group| self.suspects.contains(group));
         }
         *self.text.lock() = self.named.map(|group| {
-            phrases.push(format!(
-                "group {group} is unhealthy, and others may be: the status lists them with their causes"
-            ));
+            phrases.push(format!("group {group} is unhealthy, and others may be: {SEE_STATUS}"));
             phrases.join("; ")
         });
         self.suspects = unhealthy.into_iter().collect();

@@ -15,6 +15,10 @@ pub(crate) async fn metrics_text(client: &TimedClient) -> String {
     if let Ok(Ok(status)) = tokio::time::timeout(STATUS_WITHIN, client.status()).await {
         render(&mut text, &status);
     }
+    let help = "Commands of this node's callers that wait for their result.";
+    text.single("group_proposals_in_flight", "gauge", help, Some(client.commands_in_flight()));
+    let help = "Syncs of the shared log to the disk. Each covers all waiting entries.";
+    text.histogram("group_sync_seconds", help, &client.setup.log.syncs());
     text.0
 }
 
@@ -32,6 +36,11 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
             "groups_under_replicated",
             "Groups that this node leads with a quorum, and that lack a copy.",
             status.under_replicated,
+        ),
+        (
+            "groups_without_successor",
+            "Groups that this node leads, and that could not elect another leader.",
+            status.without_successor,
         ),
         ("groups_without_leader", "Replicas that know no leader.", status.without_leader),
         ("groups_moving", "Replicas of groups that are being moved.", status.moving),
@@ -54,6 +63,14 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
         "Memory for the sessions of clients.",
         Some(status.session_bytes),
     );
+    text.single("group_data_bytes", "gauge", "Size of the replicas on this node.", status.data_bytes);
+    let help = "Size of the largest group that this node leads.";
+    text.single("group_largest_bytes", "gauge", help, Some(status.largest.first().map_or(0, |it| it.bytes)));
+    let help = "Entries of all replicas that are committed, and not applied yet.";
+    text.single("group_unapplied_entries", "gauge", help, Some(status.unapplied_entries));
+    let help = "The most entries that a member lacks of one group that this node leads.";
+    text.series("group_peer_lag_entries", "gauge", help, "peer", &status.lag_entries);
+
     let counters = &status.counters;
     for (name, help, value) in [
         (
@@ -62,6 +79,11 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
             counters.proposals,
         ),
         ("group_elections_total", "Elections that this node started.", counters.elections),
+        (
+            "group_failovers_total",
+            "Times that this node started elections because a leader fell silent.",
+            counters.failovers,
+        ),
         ("group_beats_total", "Heartbeats sent for all groups together.", counters.beats),
         ("group_heartbeats_total", "Heartbeats sent for single groups.", counters.heartbeats),
         ("group_messages_sent_total", "Requests and responses sent for groups.", counters.messages_sent),

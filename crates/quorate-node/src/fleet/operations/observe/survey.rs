@@ -7,8 +7,10 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::impact::Impact;
 use crate::api::member::NodeId;
 use crate::fleet::client::timed::TimedClient;
+use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::model::error::GroupError;
@@ -20,6 +22,9 @@ const STATUS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Maximum groups that a survey names.
 const NAMED_MAX: usize = 100;
+
+/// Maximum moves that a survey describes.
+const MOVES_MAX: usize = 10;
 
 /// The groups as all members see them. Its size does not depend on their number.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +39,43 @@ pub struct FleetSurvey {
     pub unseen_count: usize,
     /// Up to 100 of them.
     pub unseen: Vec<GroupId>,
+    /// The groups on the members that did not respond.
+    pub absent: Impact,
+    /// The groups on the members whose disks are full.
+    pub full: Impact,
+    /// Groups that have not reached their placement yet.
+    pub moving: usize,
+    /// Up to ten of these moves.
+    pub moves: Vec<GroupMove>,
+}
+
+/// A move in progress. If it has no nodes to leave or to join, it changes the roles of the replicas.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct GroupMove {
+    /// The group.
+    pub id: GroupId,
+    /// The nodes that give up their replicas.
+    pub from: BTreeSet<NodeId>,
+    /// The nodes that get new replicas.
+    pub to: BTreeSet<NodeId>,
+    /// The voter that should lead afterwards.
+    pub preferred: Option<NodeId>,
+}
+
+impl GroupMove {
+    fn of(id: GroupId, plan: &GroupPlan) -> Self {
+        let nodes = |is_named: &dyn Fn(&&ReplicaId) -> bool| {
+            plan.replica_ids.iter().filter(is_named).map(|replica_id| replica_id.node).collect()
+        };
+        Self {
+            id,
+            from: nodes(&|replica_id| !plan.is_placed(**replica_id)),
+            to: nodes(&|replica_id| plan.is_placed(**replica_id) && plan.is_added(replica_id)),
+            preferred: plan.placement.preferred,
+        }
+    }
 }
 
 /// One group, as its replicas see it.
@@ -70,12 +112,27 @@ impl Surveys {
         let is_seen = |replica_id: &ReplicaId| {
             hosting_node(&members, replica_id.node).is_some_and(|host| nodes.contains_key(&host))
         };
-        let plans = &self.client.catalog.lock().plans.groups;
-        let unseen = plans.iter().filter(|(_, plan)| !plan.replica_ids.iter().any(is_seen));
+        // The driver needs the catalog in each round, so the lock is held only for the copy.
+        let plans = self.client.catalog.lock().plans.clone();
+        let unseen = plans.groups.iter().filter(|(_, plan)| !plan.replica_ids.iter().any(is_seen));
         let unseen = unseen.map(|(id, _)| *id);
-        let unseen_count = unseen.clone().count();
-        let unseen = unseen.take(NAMED_MAX).collect();
-        FleetSurvey { groups: plans.len(), nodes, unseen_count, unseen }
+        let moving = plans.groups.iter().filter(|(_, plan)| plan.is_moving);
+
+        let responding = BTreeSet::from_iter(nodes.keys().copied());
+        let absent = &BTreeSet::from_iter(members.membership.nodes().map(|(id, _)| *id)) - &responding;
+        let full = BTreeSet::from_iter(nodes.iter().filter(|(_, it)| it.is_full).map(|(id, _)| *id));
+        let spare = &(&responding - &full) - &plans.balancing.drained;
+
+        FleetSurvey {
+            groups: plans.groups.len(),
+            unseen_count: unseen.clone().count(),
+            unseen: unseen.take(NAMED_MAX).collect(),
+            absent: Impact::of(&absent, &spare, &plans, &members),
+            full: Impact::of(&full, &spare, &plans, &members),
+            moving: moving.clone().count(),
+            moves: moving.take(MOVES_MAX).map(|(id, plan)| GroupMove::of(*id, plan)).collect(),
+            nodes,
+        }
     }
 
     pub(crate) async fn survey_group(&self, id: GroupId) -> Result<GroupSurvey, GroupError> {

@@ -1,19 +1,29 @@
 //! The status of all replicas of a node, in one pass.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use super::FleetDriver;
+use crate::cluster::fleet_hooks::GroupTotals;
 use crate::fleet::model::catalog;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::reports::{BalanceReport, SpaceReport};
-use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupStatus};
+use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupLoad, GroupStatus};
 
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
 /// Maximum stopped or lagging replicas that the balancer learns of. Their ids must fit into a frame.
 const STOPPED_MAX: usize = 100_000;
+/// Number of the largest groups, and of the busiest ones, that a status names.
+const GREATEST_MAX: usize = 5;
+/// Minimum time over which the rates of writes are measured.
+const RATE_TIME_MIN: Duration = Duration::from_secs(5);
 
 impl FleetDriver {
     pub(super) fn status(&mut self) -> FleetStatus {
         let mut status = FleetStatus::default();
+        self.count_load(&mut status);
+
         let mut lagging = Vec::new();
         let mut unhealthy: Vec<_> =
             self.absent.iter().map(|(key, absent)| (absent.problem.clone(), *key)).collect();
@@ -30,6 +40,8 @@ impl FleetDriver {
             .catch_up
             .sample(self.replicas.values().flat_map(|replica| replica.catch_up_samples(now)));
 
+        self.publish_totals(&status);
+
         unhealthy.sort_unstable();
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {
@@ -39,6 +51,9 @@ impl FleetDriver {
         let local = self.context.inner.local.clone();
         let members = local.state().members();
         let groups = self.catalog.lock().plans.groups.len();
+        let leads_catalog = self.context.inner.leadership.confirmed(&local.metrics()) == Some(local.id());
+        let replacement_seconds =
+            if leads_catalog { self.catalog.lock().replacement_seconds() } else { BTreeMap::new() };
         let messages_sent = self.context.links.messages_sent;
         let usage = self.context.setup.deduplication.get();
         FleetStatus {
@@ -63,8 +78,39 @@ impl FleetDriver {
                 .filter(|node| local.fleet().is_draining(*node))
                 .collect(),
             counters: Counters { messages_sent, ..self.context.counters },
+            replacement_seconds,
             ..status
         }
+    }
+
+    /// Adds the sizes of the replicas, and the largest and the busiest groups.
+    fn count_load(&mut self, status: &mut FleetStatus) {
+        let measured = self.context.now.since(self.rates_measured);
+        if measured >= RATE_TIME_MIN {
+            self.rates_measured = self.context.now;
+            for replica in self.replicas.values_mut() {
+                replica.writes.measure(measured);
+            }
+        }
+
+        let mut bytes = self.absent.values().map(|absent| absent.snapshot_bytes).fold(0, u64::saturating_add);
+        for replica in self.replicas.values() {
+            let load = replica.size_and_writes(&self.context);
+            bytes = bytes.saturating_add(load.bytes);
+            if replica.leads() {
+                keep_greatest(&mut status.largest, load, |load| load.bytes);
+                keep_greatest(&mut status.busiest, load, |load| load.writes_per_minute);
+            }
+        }
+        status.data_bytes = Some(bytes);
+    }
+
+    /// The history takes a sample each second, which is too often for a pass over all replicas. So it gets the results of the last one.
+    fn publish_totals(&self, status: &FleetStatus) {
+        let lags = status.lag_entries.iter().map(|(node, entries)| (*node, *entries));
+        let lag = lags.filter(|(_, entries)| *entries > 0).max_by_key(|(_, entries)| *entries);
+        let totals = GroupTotals { data_bytes: status.data_bytes.unwrap_or(0), lag };
+        self.context.inner.local.fleet().set_totals(totals);
     }
 
     pub(super) fn stopped(&self) -> Vec<GroupId> {
@@ -98,5 +144,14 @@ impl FleetDriver {
                 ..GroupStatus::default()
             })
         })
+    }
+}
+
+/// Adds a group to a list of those with the greatest values, in descending order. A value of 0 is left out.
+fn keep_greatest(greatest: &mut Vec<GroupLoad>, group: GroupLoad, value: fn(&GroupLoad) -> u64) {
+    let place = greatest.partition_point(|other| value(other) >= value(&group));
+    if place < GREATEST_MAX && value(&group) > 0 {
+        greatest.insert(place, group);
+        greatest.truncate(GREATEST_MAX);
     }
 }

@@ -110,7 +110,9 @@ impl GroupReplica {
     ) {
         debug_assert!(self.busy_since.is_some(), "R7: only a job applies entries");
         if is_complete {
-            self.busy_since = None;
+            if let Some(since) = self.busy_since.take() {
+                context.inner.local.state().applies.record(context.now.since(since));
+            }
             self.core.applied_to(last);
         } else {
             let at = context.now + self.core.options().heartbeat_interval;

@@ -149,6 +149,7 @@ impl GroupReplica {
         match self.core.propose(context.now, 1) {
             Ok(id) => {
                 context.counters.proposals += 1;
+                self.writes.count();
                 self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
                 self.leading.proposers.push(id.index, caller, admission);
             }

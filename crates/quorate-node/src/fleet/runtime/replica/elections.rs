@@ -36,6 +36,9 @@ const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(10);
 /// Maximum attempts at that campaign. Afterwards, the election timeouts apply.
 const FIRST_CAMPAIGN_ATTEMPTS: u8 = 4;
 
+/// Election timeouts within which the failovers of all groups count as one.
+const FAILOVER_TIMEOUTS: u32 = 10;
+
 /// The next early campaign in a new group.
 #[derive(Clone, Copy)]
 pub(super) struct FirstCampaign {
@@ -56,6 +59,8 @@ pub(super) struct Elections {
     not_before: Time,
     /// When the next pre-vote request is due that waits after an outage.
     pub(super) held_until: Option<Time>,
+    /// Whether this replica campaigns because it has lost its leader.
+    is_failover: bool,
 }
 
 impl GroupReplica {
@@ -170,6 +175,20 @@ impl GroupReplica {
             !self.elections.unanswered.is_empty() || self.core.vote_write() > self.core.flushed_seq();
         if !is_waiting || now >= self.elections.awaited_until {
             self.elections.permit = None;
+        }
+    }
+
+    /// Notes why an election may follow. A transfer of the leadership has no pre-vote, and a new group has had no leader.
+    pub(super) fn note_pre_vote(&mut self) {
+        self.elections.is_failover = self.core.vote().leader_id.term > 0;
+    }
+
+    pub(super) fn count_election(&self, context: &mut DriverContext) {
+        context.counters.elections += 1;
+        if self.elections.is_failover && context.now >= context.next_failover {
+            let timeout = self.core.options().election_timeout_max;
+            context.counters.failovers += 1;
+            context.next_failover = context.now + timeout.saturating_mul(FAILOVER_TIMEOUTS);
         }
     }
 

@@ -21,6 +21,7 @@ use super::leading::Leading;
 use super::moves::FollowedPlan;
 use super::snapshot_building::Building;
 use super::snapshot_receiving::Receiving;
+use super::status::WriteRate;
 use crate::fleet::model::entry::{
     DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
 };
@@ -221,6 +222,7 @@ impl GroupReplica {
             first_campaign: None,
             leading: Leading::default(),
             following: Following::default(),
+            writes: WriteRate::default(),
             readers: Vec::new(),
             armed: None,
             failure: None,

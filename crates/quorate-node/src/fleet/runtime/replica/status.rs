@@ -2,18 +2,41 @@
 //!
 //! The driver asks within a step, which first replays the coalesced heartbeats. Otherwise a quiesced replica would seem to have no leader.
 
+use std::time::Duration;
+
 use quorate_core::log::next_index;
+use quorate_core::quorum::majority;
 use quorate_core::{Mode, Time};
 
 use super::GroupReplica;
 use super::calls::WAITING_MAX;
 use crate::api::member::NodeId;
 use crate::fleet::model::entry::Key;
-use crate::fleet::model::types::{FleetStatus, GroupStatus, HealthProblem};
+use crate::fleet::model::types::{FleetStatus, GroupLoad, GroupStatus, HealthProblem};
 use crate::fleet::runtime::context::DriverContext;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
 use crate::leadership::{CatchUpSample, LagPosition};
 use crate::state::application::cluster_version::ClusterVersion;
+
+/// The commands that a replica accepts as the leader.
+#[derive(Default)]
+pub(crate) struct WriteRate {
+    /// Since the last measurement.
+    count: u32,
+    per_minute: u32,
+}
+
+impl WriteRate {
+    pub(super) fn count(&mut self) {
+        self.count = self.count.saturating_add(1);
+    }
+
+    /// Ends a measurement that has lasted for `time`, and begins the next one.
+    pub(crate) fn measure(&mut self, time: Duration) {
+        let per_minute = u128::from(self.count) * 60_000 / time.as_millis().max(1);
+        *self = Self { count: 0, per_minute: u32::try_from(per_minute).unwrap_or(u32::MAX) };
+    }
+}
 
 impl GroupReplica {
     /// Adds this replica to the counts, and returns what is wrong with it.
@@ -27,11 +50,25 @@ impl GroupReplica {
             status.leading += 1;
             status.leading_without_quorum += usize::from(!has_quorum);
             status.under_replicated += usize::from(has_quorum && self.is_under_replicated(context));
+            status.without_successor += usize::from(has_quorum && self.lacks_successor(context));
+            self.count_lag(context.now, status);
         }
+        status.unapplied_entries += self.unapplied_entries();
         status.without_leader += usize::from(self.leader(context.now).is_none());
         status.moving += usize::from(self.is_moving());
         status.resting += usize::from(self.is_quiesced(context));
         self.problem(context)
+    }
+
+    pub(crate) fn size_and_writes(&self, context: &DriverContext) -> GroupLoad {
+        // A state on disk includes what its entries have written.
+        let is_on_disk = self.machine.on_disk().is_some();
+        let log_bytes = if is_on_disk { 0 } else { context.setup.log.bytes_of(self.key()) };
+        GroupLoad {
+            id: self.group,
+            bytes: self.snapshot_bytes().saturating_add(log_bytes),
+            writes_per_minute: self.writes.per_minute.into(),
+        }
     }
 
     pub(crate) fn status(&self, context: &DriverContext) -> GroupStatus {
@@ -56,6 +93,37 @@ impl GroupReplica {
         }
     }
 
+    fn unapplied_entries(&self) -> u64 {
+        next_index(self.core.committed()).saturating_sub(self.applied_end())
+    }
+
+    /// On a leader: raises the lag of each follower's node to that in this group.
+    ///
+    /// A replica that a move adds begins with nothing. While many groups move, one after the other, their target would seem to lag all
+    /// the time.
+    fn count_lag(&self, now: Time, status: &mut FleetStatus) {
+        for (id, progress) in self.core.leading().into_iter().flat_map(|leader| leader.peers()) {
+            let is_arriving = self.plan.as_ref().is_some_and(|plan| plan.is_added(id));
+            if !is_arriving && self.is_recent(now, progress.acked_time()) {
+                let lag = self.core.log().next_index().saturating_sub(next_index(progress.matched()));
+                let greatest = status.lag_entries.entry(id.node).or_default();
+                *greatest = lag.max(*greatest);
+            }
+        }
+    }
+
+    /// On a leader: whether too few other voters respond to elect a leader, although the group has enough of them.
+    fn lacks_successor(&self, context: &DriverContext) -> bool {
+        let away = Vec::from_iter(self.members_away(context));
+        if away.is_empty() {
+            return false;
+        }
+        let voters = self.core.effective_membership().membership.voters();
+        let others = voters.iter().filter(|voter| **voter != self.replica_id());
+        let responding = others.clone().filter(|voter| !away.contains(&voter.node));
+        (responding.count() + 1..=others.count()).contains(&majority(voters.len()))
+    }
+
     fn is_moving(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
@@ -73,7 +141,7 @@ impl GroupReplica {
 
     fn problem(&self, context: &DriverContext) -> Option<HealthProblem> {
         let now = context.now;
-        let entries = next_index(self.core.committed()).saturating_sub(self.applied_end());
+        let entries = self.unapplied_entries();
         if self.machine.lacks_space() {
             Some(HealthProblem::NoSpace { node: context.setup.node })
         } else if self.is_loading() {

@@ -1,0 +1,315 @@
+//! Turns the alarms of all members and the unhealthy groups into one message for each cause, for the page and the command `status`.
+//!
+//! One dead node raises several alarms, and makes each of its groups unhealthy. Three causes are recognized: members that do not respond,
+//! full disks of a fleet, and an upgrade. Each gets a message with its consequence and the remedy, in place of the alarms that follow
+//! from it. All other alarms and unhealthy groups keep their texts, and equal texts are merged.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_node::fleet::Impact;
+use quorate_node::{Alarm, AlarmKind, MemberStatus, Members, NodeId, QuorumStatus, Role, Status};
+use serde::Serialize;
+
+use crate::cli::output::thousands;
+use crate::groups::{GroupsReply, UnhealthyGroup};
+
+/// Time for which the leader's last contact with a member counts as present.
+const CONTACT_MS_MAX: u64 = 1500;
+/// Maximum ids of nodes or groups in one list.
+const IDS_MAX: usize = 10;
+/// Maximum messages about unhealthy groups.
+const GROUP_MESSAGES_MAX: usize = 5;
+
+/// One cause, with its consequence and the remedy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Problem {
+    /// False for a planned change, and for a condition that has not lasted long enough for an alarm.
+    pub(crate) is_fault: bool,
+    pub(crate) text: String,
+}
+
+/// What the members have reported.
+pub(crate) struct Reports<'a> {
+    pub(crate) members: &'a Members,
+    /// The status of each member that responded.
+    pub(crate) nodes: Vec<&'a Status>,
+    pub(crate) quorum: Option<&'a QuorumStatus>,
+    pub(crate) groups: Option<&'a GroupsReply>,
+}
+
+/// An alarm, and the node that raises it.
+type Raised<'a> = (NodeId, &'a Alarm);
+
+impl<'a> Reports<'a> {
+    /// All problems, the faults first.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        // Each step takes the alarms that its message stands for.
+        let mut alarms = Vec::from_iter(
+            self.nodes.iter().flat_map(|node| node.alarms.iter().map(|alarm| (node.id, alarm))),
+        );
+        let has_lasted = self.groups.is_some() && take(&mut alarms, |_, kind| kind == AlarmKind::IllGroups);
+
+        let mut problems = Vec::from_iter(self.silent_members(&mut alarms, has_lasted));
+        problems.extend(self.full_disks(&mut alarms));
+        problems.extend(self.upgrade(&mut alarms));
+        problems.extend(self.other_alarms(&alarms));
+        problems.extend(self.groups.into_iter().flat_map(|groups| other_groups(groups, has_lasted)));
+        problems.sort_by_key(|problem| !problem.is_fault);
+        problems
+    }
+
+    /// `has_lasted` tells whether groups have been unhealthy for long enough to raise an alarm.
+    fn silent_members(&self, alarms: &mut Vec<Raised<'a>>, has_lasted: bool) -> Option<Problem> {
+        let silent = self.members.members.iter().filter(|member| self.is_silent(member));
+        let mut silent = BTreeSet::from_iter(silent.map(|member| member.id));
+        silent.extend(self.groups.iter().flat_map(|groups| &groups.absent.nodes));
+        let (verb, them) = match silent.len() {
+            0 => return None,
+            1 => ("does", "it"),
+            _ => ("do", "them"),
+        };
+
+        // The leader may also miss a member that has responded here. Only its alarms name that one.
+        let missed = alarms.iter().filter(|(_, alarm)| alarm.kind == AlarmKind::SilentMember).count();
+        if missed <= silent.len() {
+            take(alarms, |_, kind| kind == AlarmKind::SilentMember);
+        }
+        let has_leader = self.has_leader();
+        let cannot_commit = take(alarms, |_, kind| {
+            kind == AlarmKind::LostMajority || kind == AlarmKind::NoLeader && !has_leader
+        });
+        let has_no_successor = take(alarms, |_, kind| kind == AlarmKind::NoSuccessor);
+
+        let mut sentences = vec![format!("{} {verb} not respond.", named("Node", &silent))];
+        if let Some(groups) = self.groups {
+            sentences.extend(absence(groups));
+        }
+        sentences.extend(self.quorum_consequence(cannot_commit, has_no_successor).map(str::to_owned));
+        let start = format!("Start {} again", named("node", &silent));
+        sentences.push(match self.groups {
+            Some(groups) if groups.absent.without_quorum > 0 => format!(
+                "{start}. If the data is lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum."
+            ),
+            _ if cannot_commit => format!("{start}, or check the network."),
+            _ => format!("{start}, or replace {them}."),
+        });
+        Some(Problem { is_fault: missed > 0 || cannot_commit || has_lasted, text: sentences.join(" ") })
+    }
+
+    /// A member that the leader has just heard works, even if it cannot be reached from here.
+    fn is_silent(&self, member: &MemberStatus) -> bool {
+        let is_heard = member.leader || member.last_contact_ms.is_some_and(|ms| ms < CONTACT_MS_MAX);
+        !is_heard && self.nodes.iter().all(|node| node.id != member.id)
+    }
+
+    fn quorum_consequence(&self, cannot_commit: bool, has_no_successor: bool) -> Option<&'static str> {
+        match (cannot_commit, has_no_successor, self.groups.is_some()) {
+            (true, _, false) => Some("Nothing can be committed."),
+            (true, _, true) => Some("The catalog has no quorum, so no group can be created or moved."),
+            (false, true, false) => Some("If the leader fails too, no other node can be elected."),
+            (false, true, true) => Some("The catalog cannot lose another voter."),
+            (false, false, _) => None,
+        }
+    }
+
+    /// The alarm of a single group says all that there is to say. In a fleet, it lacks the consequence for the groups.
+    fn full_disks(&self, alarms: &mut Vec<Raised<'a>>) -> Option<Problem> {
+        let GroupsReply { groups, full, .. } = self.groups?;
+        let nodes = named("node", &full.nodes);
+        let mut sentences = vec![match full.nodes.len() {
+            0 => return None,
+            1 => format!("The disk of {nodes} is full."),
+            _ => format!("The disks of {nodes} are full."),
+        }];
+        take(alarms, |node, kind| kind == AlarmKind::NoSpace && full.nodes.contains(&node));
+
+        if full.without_quorum > 0 {
+            let share = share(full.without_quorum, *groups);
+            sentences.push(format!("{share} too few voters with space, so only deletions are accepted."));
+        }
+        if full.under_replicated > 0 {
+            let copies =
+                copies(full).map_or("a copy without space".to_owned(), |it| format!("space for {it}"));
+            sentences.push(format!("{} {copies}.", share(full.under_replicated, *groups)));
+        }
+        sentences.push("Make space there, delete data, or add nodes.".to_owned());
+        Some(Problem { is_fault: true, text: sentences.join(" ") })
+    }
+
+    fn upgrade(&self, alarms: &mut Vec<Raised<'a>>) -> Option<Problem> {
+        let mut nodes_by_program: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+        for node in &self.nodes {
+            nodes_by_program.entry(self.program_of(node)).or_default().insert(node.id);
+        }
+        // Without the programs, nodes of the same release may seem to differ.
+        if nodes_by_program.len() < 2 || self.quorum.is_none() {
+            return None;
+        }
+        take(alarms, |_, kind| kind == AlarmKind::MixedVersions);
+
+        let runs = nodes_by_program.iter().map(|(program, nodes)| {
+            format!("{} {} {program}.", named("Node", nodes), if nodes.len() == 1 { "runs" } else { "run" })
+        });
+        let text = format!(
+            "The nodes run different programs. {} Commands that only the newer program knows are refused. To complete an upgrade, restart \
+             the remaining nodes with that program, one at a time.",
+            Vec::from_iter(runs).join(" ")
+        );
+        Some(Problem { is_fault: false, text })
+    }
+
+    /// The alarms that no recognized cause explains.
+    fn other_alarms(&self, alarms: &[Raised<'_>]) -> Vec<Problem> {
+        let mut merged: Vec<(&Alarm, BTreeSet<NodeId>)> = Vec::new();
+        for &(node, alarm) in alarms {
+            match merged.iter_mut().find(|(known, _)| *known == alarm) {
+                Some((_, nodes)) => _ = nodes.insert(node),
+                None => merged.push((alarm, [node].into())),
+            }
+        }
+
+        let problem = |(alarm, nodes): (&Alarm, BTreeSet<NodeId>)| {
+            let text = match alarm.kind {
+                // These are about the cluster, or name their node.
+                AlarmKind::SilentMember
+                | AlarmKind::NoSuccessor
+                | AlarmKind::FallsBehind
+                | AlarmKind::BrokenLink
+                | AlarmKind::MixedVersions => capitalized(&alarm.text),
+                _ => format!("{}: {alarm}", named("Node", &nodes)),
+            };
+            Problem { is_fault: !self.is_planned(alarm, &nodes), text }
+        };
+        merged.into_iter().map(problem).collect()
+    }
+
+    /// Whether an ordinary join or upgrade raises this alarm on these nodes.
+    fn is_planned(&self, alarm: &Alarm, nodes: &BTreeSet<NodeId>) -> bool {
+        let is_new = |id: &NodeId| self.nodes.iter().any(|node| node.id == *id && node.applied.is_none());
+        match alarm.kind {
+            AlarmKind::MembershipChange | AlarmKind::MixedVersions => alarm.is_usual(),
+            AlarmKind::NoLeader => self.has_leader() && nodes.iter().all(is_new),
+            _ => false,
+        }
+    }
+
+    fn has_leader(&self) -> bool {
+        self.nodes.iter().any(|node| node.role == Role::Leader)
+    }
+
+    /// The application and the release of Quorate. The build stands in for a version that the application has not given.
+    fn program_of(&self, node: &Status) -> String {
+        let release = format!("Quorate {}", node.version);
+        let Some(program) = self.quorum.and_then(|quorum| quorum.programs.get(&node.id)) else {
+            return release;
+        };
+        let is_same_release = self.nodes.iter().all(|other| other.version == node.version);
+        let application = match program.version.as_str() {
+            "" => format!("{} build {}", program.name, program.build.get(..8).unwrap_or(&program.build)),
+            version => format!("{} {version}", program.name),
+        };
+        if is_same_release { application } else { format!("{application} on {release}") }
+    }
+}
+
+/// Removes the alarms that `is_covered` accepts by their node and kind, unless they name a rare cause. Returns whether there were any.
+fn take(alarms: &mut Vec<Raised<'_>>, is_covered: impl Fn(NodeId, AlarmKind) -> bool) -> bool {
+    let count = alarms.len();
+    alarms.retain(|(node, alarm)| !(alarm.is_usual() && is_covered(*node, alarm.kind)));
+    alarms.len() < count
+}
+
+/// What the absent members mean for the groups, and what the fleet will do about it.
+fn absence(reply: &GroupsReply) -> Vec<String> {
+    let GroupsReply { groups, absent, .. } = reply;
+    let mut sentences = Vec::new();
+    if absent.without_quorum > 0 {
+        sentences.push(format!("{} no quorum.", share(absent.without_quorum, *groups)));
+    }
+    if absent.under_replicated == 0 {
+        return sentences;
+    }
+    let copies = copies(absent).unwrap_or_else(|| "too few copies".to_owned());
+    sentences.push(format!("{} {copies}.", share(absent.under_replicated, *groups)));
+
+    // Only the leader of the catalog reports the time. Without it, nothing will be copied.
+    let waits = reply.nodes.values().flat_map(|node| &node.replacement_seconds);
+    let wait = waits.filter(|(node, _)| absent.nodes.contains(node)).map(|(_, seconds)| *seconds).max();
+    let subject = match absent.replaceable {
+        0 => return sentences,
+        1 if absent.under_replicated == 1 => "It".to_owned(),
+        all if all == absent.under_replicated => "They".to_owned(),
+        some => format!("{} of them", number(some)),
+    };
+    let is = if absent.replaceable == 1 { "is" } else { "are" };
+    sentences.extend(wait.map(|seconds| match seconds {
+        0 => format!("{subject} {is} being copied to other nodes."),
+        1..=60 => format!("{subject} will be copied to other nodes within a minute."),
+        _ => format!("{subject} will be copied to other nodes in {} minutes.", seconds.div_ceil(60)),
+    }));
+    sentences
+}
+
+/// The unhealthy groups that no recognized cause explains.
+fn other_groups(reply: &GroupsReply, has_lasted: bool) -> Vec<Problem> {
+    let is_shown = |group: &&UnhealthyGroup| !group.is_consequence && (has_lasted || !group.is_moving);
+    let mut by_text: Vec<Vec<&UnhealthyGroup>> = Vec::new();
+    for group in reply.ill.iter().filter(is_shown) {
+        match by_text.iter_mut().find(|same| same.iter().any(|known| known.text == group.text)) {
+            Some(same) => same.push(group),
+            None => by_text.push(vec![group]),
+        }
+    }
+
+    let message = |same: &Vec<&UnhealthyGroup>| {
+        let groups = named("Group", &same.iter().map(|group| group.id).collect());
+        let nodes = BTreeSet::from_iter(same.iter().flat_map(|group| group.nodes.iter().copied()));
+        let place = if nodes.is_empty() { String::new() } else { format!(" on {}", named("node", &nodes)) };
+        Some(format!("{groups}{place}: {}", same.first()?.text))
+    };
+    let mut texts = Vec::from_iter(by_text.iter().take(GROUP_MESSAGES_MAX).filter_map(message));
+    let is_cut = reply.has_more && reply.ill.last().is_some_and(|last| is_shown(&last));
+    if by_text.len() > GROUP_MESSAGES_MAX || is_cut {
+        texts.push("Further groups are unhealthy; `status --json` lists up to a hundred.".to_owned());
+    }
+    texts.into_iter().map(|text| Problem { is_fault: has_lasted, text }).collect()
+}
+
+/// For example "9 of 12 groups have".
+fn share(count: usize, groups: usize) -> String {
+    let noun = if groups == 1 { "group" } else { "groups" };
+    format!("{} of {} {noun} {}", number(count), number(groups), if count == 1 { "has" } else { "have" })
+}
+
+/// For example "two of three copies".
+fn copies(impact: &Impact) -> Option<String> {
+    const WORDS: [&str; 10] =
+        ["none", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
+    let (left, all) = impact.copies?;
+    Some(format!("{} of {} copies", WORDS.get(left)?, WORDS.get(all)?))
+}
+
+/// For example "Node 2", "Nodes 2 and 5", or "Groups 1, 2, … and 90 more".
+fn named(noun: &str, ids: &BTreeSet<u64>) -> String {
+    let mut names = Vec::from_iter(ids.iter().take(IDS_MAX).map(u64::to_string));
+    if ids.len() > IDS_MAX {
+        names.push(format!("{} more", ids.len() - IDS_MAX));
+    }
+    match names.split_last() {
+        None => format!("no {noun}"),
+        Some((only, [])) => format!("{noun} {only}"),
+        Some((last, others)) => format!("{noun}s {} and {last}", others.join(", ")),
+    }
+}
+
+fn number(count: usize) -> String {
+    thousands(count as u64)
+}
+
+fn capitalized(text: &str) -> String {
+    let mut letters = text.chars();
+    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
+}
