@@ -813,6 +813,23 @@ impl<S: StateMachine> Node<S> {
     /// raises an alarm, and one that agrees again ends it. In a fleet, this covers the catalog; see [`Fleet::verify`](crate::fleet::Fleet::verify).
     ///
     /// Works on any node, also without a leader. Takes as long as the members need to read their states. Cancellation safe.
+    ///
+    /// # What a digest misses
+    ///
+    /// | kind of state | its digest misses |
+    /// |---|---|
+    /// | serde | what `Serialize` omits, the sign of a zero, the order within a map, and within a list unless you set `IS_ORDERED` |
+    /// | tables | the same, within each row |
+    /// | your own `Snapshot` | values that have changed places, unless you set `IS_CANONICAL` |
+    /// | your own storage engine | what snapshots lack, such as an index |
+    ///
+    /// Mark a local cache with `#[serde(skip)]`. If your snapshots are compressed or contain a date, implement `Snapshot::write_compared`.
+    ///
+    /// # Members with different executables
+    ///
+    /// During an upgrade, two members compare a response or a state only if it has the same fields on both. For a state, `COMMAND_VERSION`,
+    /// `DROPPED_FIELDS` and `IS_ORDERED` must be equal too. A state without serde needs equal values of `COMMAND_VERSION` and
+    /// `compared_version`. Otherwise the members are reported as not compared.
     pub async fn verify(&self) -> Verification {
         self.inner.verify(None).await
     }

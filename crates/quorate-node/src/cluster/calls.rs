@@ -4,6 +4,8 @@
 //! implements [`Serve`] for it. So a search for `calls::Reach` finds both ends of that call, and the compiler checks
 //! their types against the row.
 //!
+//! A *topic* is a call that has its own call kind in the transport, and usually a JSON response. All `PeerRequest`s share one kind.
+//!
 //! # Adding a call
 //!
 //! 1. Define the request and the response in [`messages`], unless existing types will do.

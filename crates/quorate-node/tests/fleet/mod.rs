@@ -1,7 +1,7 @@
 //! Nodes with many groups. The filter `fleet::` selects these tests.
 //!
 //! They assert results and errors of the API, and states that need exact timing or damage. A scenario that only has to keep the promises
-//! of `proof/quorate-cluster/fleet.md` is a line in the cases of that checker.
+//! in `proof/quorate-cluster/src/promise.rs` is a line in the cases of that checker.
 
 mod backup;
 mod balance;

@@ -132,6 +132,13 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Changes a setting of automatic placement for the cluster. Does not wait for the moves that follow.
     ///
+    /// An automatic move that cannot finish needs no operator:
+    ///
+    /// - If its target dies or is full, the move is undone or redirected. A full node is tried again after 20 election timeouts.
+    /// - If the move hangs, it goes on, but no longer counts for `Balancing::moves_max` after 60 election timeouts. That time doubles
+    ///   with each further stall, up to 960. While other moves end, the move probably waits for its turn to send a snapshot, so it counts
+    ///   for 1,800 election timeouts.
+    ///
     /// # Errors
     ///
     /// [`GroupError::Invalid`] for a limit of 0, or the drain of a node that is no member.

@@ -45,7 +45,7 @@ pub(crate) struct StateScheme {
     is_canonical: bool,
 }
 
-/// Is equal only for programs in which `S` has the same definition.
+/// A hash of the executable's build id and of the state's type. It is equal only for programs in which `S` has the same definition.
 pub(crate) fn program_id<S: 'static>() -> u64 {
     let mut hash = Xxh3Default::new();
     (Host::default().build_id(), TypeId::of::<S>()).hash(&mut hash);

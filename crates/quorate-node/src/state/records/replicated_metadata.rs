@@ -111,7 +111,7 @@ impl LogCommand {
     }
 
     /// Whether the command is small and depends on the time, as the renewal of an application's lease does. It overtakes other commands
-    /// that wait.
+    /// that wait, and may exceed the limits in flight a little.
     pub(crate) fn is_urgent(&self) -> bool {
         self.payload.len() <= SMALL_BYTES_MAX && self.application_stamp().is_some()
     }
