@@ -67,17 +67,29 @@ impl Reads {
 
     /// Waits until every command acknowledged before this call is applied here.
     pub(crate) async fn wait_linearizable(&self, within: Duration) -> Result<(), ReadError> {
+        self.check_serves()?;
+
+        let begun = Instant::now();
+        let result = self.catch_up_from(begun, within).await;
+        self.meter.record(begun.elapsed(), &result);
+        result
+    }
+
+    /// As [`wait_linearizable`](Self::wait_linearizable), but not counted in the metrics. A fleet reads its catalog for its own work, and
+    /// tries again after a failure, which no client sees.
+    pub(crate) async fn wait_for_catalog(&self, within: Duration) -> Result<(), ReadError> {
+        self.check_serves()?;
+        Box::pin(self.catch_up(within)).await
+    }
+
+    fn check_serves(&self) -> Result<(), ReadError> {
         if self.local.is_log_only() {
             return Err(ReadError::LogOnly);
         }
         if !self.local.state().divergences.serves(MAIN) {
             return Err(ReadError::Diverged);
         }
-
-        let begun = Instant::now();
-        let result = self.catch_up_from(begun, within).await;
-        self.meter.record(begun.elapsed(), &result);
-        result
+        Ok(())
     }
 
     /// As [`wait_linearizable`](Self::wait_linearizable), but also on a log-only node, and not counted in the metrics.

@@ -55,7 +55,9 @@ async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
     let place = Place::for_long_waits();
     let [a, b, c] = cluster(&place, [1, 2, 3]).await;
     create(&a, 1, &[1, 2]).await;
-    let series = a.prometheus().await.lines().filter(|line| line.starts_with("quorate_group")).count();
+    // Those with the label `peer` come and go with the members.
+    let is_total = |line: &&str| line.starts_with("quorate_group") && !line.contains("{peer=");
+    let series = a.prometheus().await.lines().filter(is_total).count();
     create(&a, 2, &[2, 3]).await;
     create(&a, 3, &[3]).await;
     World::pass(Duration::from_secs(11)).await;
@@ -77,7 +79,7 @@ async fn any_node_finds_the_unhealthy_groups_of_the_cluster() {
     for line in ["quorate_groups 3", "quorate_groups_ill 1", "quorate_alarm{kind=\"ill_groups\"} 1"] {
         assert!(text.lines().any(|found| found == line), "{line} in {text}");
     }
-    assert_eq!(text.lines().filter(|line| line.starts_with("quorate_group")).count(), series);
+    assert_eq!(text.lines().filter(is_total).count(), series);
     for (name, help) in text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')) {
         let is_row =
             |row: &str| row.starts_with(&format!("| `{name}` |")) && row.ends_with(&format!("| {help} |"));

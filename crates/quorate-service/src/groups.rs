@@ -31,7 +31,7 @@ pub struct GroupsReply {
     pub under_replicated: usize,
     /// The totals of each member that responded. Their lists of unhealthy groups are empty.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
-    /// Up to 100 unhealthy groups of the whole cluster, worst first.
+    /// Up to 100 unhealthy groups of the whole cluster, worst first. [Consequences](UnhealthyGroup::is_consequence) come last.
     pub ill: Vec<UnhealthyGroup>,
     /// Whether there are more.
     pub has_more: bool,
@@ -181,7 +181,7 @@ impl From<FleetSurvey> for GroupsReply {
     }
 }
 
-/// The problems of all groups, worst first. One that several replicas of a group report is listed once.
+/// The problems of all groups. One that several replicas of a group report is listed once.
 fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
     let unseen = survey.unseen.iter().map(|id| UnhealthyGroup {
         id: *id,
@@ -206,7 +206,11 @@ fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
         });
         group.nodes.push(node);
     }
-    unseen.chain(reported.into_values()).collect()
+
+    // A dead node makes so many groups unhealthy that no other fault would be among the first ones.
+    let mut groups = Vec::from_iter(unseen.chain(reported.into_values()));
+    groups.sort_by_key(|group| group.is_consequence);
+    groups
 }
 
 /// `faulty` has the replicas that report a fault of their own, by their group and node.

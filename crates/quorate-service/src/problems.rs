@@ -53,6 +53,7 @@ impl<'a> Reports<'a> {
         let has_lasted = self.groups.is_some() && take(&mut alarms, |_, kind| kind == AlarmKind::IllGroups);
 
         let mut problems = Vec::from_iter(self.silent_members(&mut alarms, has_lasted));
+        problems.extend(self.late_members(has_lasted));
         problems.extend(self.full_disks(&mut alarms));
         problems.extend(self.upgrade(&mut alarms));
         problems.extend(self.other_alarms(&alarms));
@@ -64,8 +65,7 @@ impl<'a> Reports<'a> {
     /// `has_lasted` tells whether groups have been unhealthy for long enough to raise an alarm.
     fn silent_members(&self, alarms: &mut Vec<Raised<'a>>, has_lasted: bool) -> Option<Problem> {
         let silent = self.members.members.iter().filter(|member| self.is_silent(member));
-        let mut silent = BTreeSet::from_iter(silent.map(|member| member.id));
-        silent.extend(self.groups.iter().flat_map(|groups| &groups.absent.nodes));
+        let silent = BTreeSet::from_iter(silent.map(|member| member.id));
         let (verb, them) = match silent.len() {
             0 => return None,
             1 => ("does", "it"),
@@ -84,12 +84,12 @@ impl<'a> Reports<'a> {
         let has_no_successor = take(alarms, |_, kind| kind == AlarmKind::NoSuccessor);
 
         let mut sentences = vec![format!("{} {verb} not respond.", named("Node", &silent))];
-        if let Some(groups) = self.groups {
-            sentences.extend(absence(groups));
-        }
+        // The counts include the groups on late members, which may well work.
+        let groups = self.groups.filter(|_| self.late().is_empty());
+        sentences.extend(groups.into_iter().flat_map(absence));
         sentences.extend(self.quorum_consequence(cannot_commit, has_no_successor).map(str::to_owned));
         let start = format!("Start {} again", named("node", &silent));
-        sentences.push(match self.groups {
+        sentences.push(match groups {
             Some(groups) if groups.absent.without_quorum > 0 => format!(
                 "{start}. If the data is lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum."
             ),
@@ -97,6 +97,22 @@ impl<'a> Reports<'a> {
             _ => format!("{start}, or replace {them}."),
         });
         Some(Problem { is_fault: missed > 0 || cannot_commit || has_lasted, text: sentences.join(" ") })
+    }
+
+    fn late_members(&self, has_lasted: bool) -> Option<Problem> {
+        let late = self.late();
+        let text = format!(
+            "The groups on {} are not reported in time. That is normal during a start. Otherwise, check the load and the network there.",
+            named("node", &late)
+        );
+        (!late.is_empty()).then_some(Problem { is_fault: has_lasted, text })
+    }
+
+    /// The members that run, but have not told the status of their groups.
+    fn late(&self) -> BTreeSet<NodeId> {
+        let running = self.members.members.iter().filter(|member| !self.is_silent(member));
+        let is_absent = |id: &NodeId| self.groups.is_some_and(|groups| groups.absent.nodes.contains(id));
+        running.map(|member| member.id).filter(is_absent).collect()
     }
 
     /// A member that the leader has just heard works, even if it cannot be reached from here.
@@ -124,11 +140,13 @@ impl<'a> Reports<'a> {
             1 => format!("The disk of {nodes} is full."),
             _ => format!("The disks of {nodes} are full."),
         }];
-        take(alarms, |node, kind| kind == AlarmKind::NoSpace && full.nodes.contains(&node));
+        let follows = |kind| matches!(kind, AlarmKind::NoSpace | AlarmKind::SnapshotFailed);
+        take(alarms, |node, kind| follows(kind) && full.nodes.contains(&node));
 
         if full.without_quorum > 0 {
             let share = share(full.without_quorum, *groups);
-            sentences.push(format!("{share} too few voters with space, so only deletions are accepted."));
+            sentences
+                .push(format!("{share} too few voters with space for new data{}.", without_quorum(full)));
         }
         if full.under_replicated > 0 {
             let copies =
@@ -142,23 +160,26 @@ impl<'a> Reports<'a> {
     fn upgrade(&self, alarms: &mut Vec<Raised<'a>>) -> Option<Problem> {
         let mut nodes_by_program: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
         for node in &self.nodes {
-            nodes_by_program.entry(self.program_of(node)).or_default().insert(node.id);
+            if let Some(program) = self.program_of(node) {
+                nodes_by_program.entry(program).or_default().insert(node.id);
+            }
         }
-        // Without the programs, nodes of the same release may seem to differ.
-        if nodes_by_program.len() < 2 || self.quorum.is_none() {
+        if nodes_by_program.len() < 2 {
             return None;
         }
-        take(alarms, |_, kind| kind == AlarmKind::MixedVersions);
 
-        let runs = nodes_by_program.iter().map(|(program, nodes)| {
+        let mut sentences = vec!["The nodes run different programs.".to_owned()];
+        sentences.extend(nodes_by_program.iter().map(|(program, nodes)| {
             format!("{} {} {program}.", named("Node", nodes), if nodes.len() == 1 { "runs" } else { "run" })
-        });
-        let text = format!(
-            "The nodes run different programs. {} Commands that only the newer program knows are refused. To complete an upgrade, restart \
-             the remaining nodes with that program, one at a time.",
-            Vec::from_iter(runs).join(" ")
+        }));
+        if take(alarms, |_, kind| kind == AlarmKind::MixedVersions) {
+            sentences.push("Commands of the newer version are refused.".to_owned());
+        }
+        sentences.push(
+            "To complete an upgrade, restart the remaining nodes with the new program, one at a time."
+                .to_owned(),
         );
-        Some(Problem { is_fault: false, text })
+        Some(Problem { is_fault: false, text: sentences.join(" ") })
     }
 
     /// The alarms that no recognized cause explains.
@@ -200,18 +221,20 @@ impl<'a> Reports<'a> {
         self.nodes.iter().any(|node| node.role == Role::Leader)
     }
 
-    /// The application and the release of Quorate. The build stands in for a version that the application has not given.
-    fn program_of(&self, node: &Status) -> String {
+    /// The application, and the release of Quorate if that differs. The build stands in for a version that the application has not given.
+    ///
+    /// `None` if only the release is known, and that tells no difference. A node that has just started may have missed the survey.
+    fn program_of(&self, node: &Status) -> Option<String> {
         let release = format!("Quorate {}", node.version);
-        let Some(program) = self.quorum.and_then(|quorum| quorum.programs.get(&node.id)) else {
-            return release;
-        };
         let is_same_release = self.nodes.iter().all(|other| other.version == node.version);
+        let Some(program) = self.quorum.and_then(|quorum| quorum.programs.get(&node.id)) else {
+            return (!is_same_release).then_some(release);
+        };
         let application = match program.version.as_str() {
             "" => format!("{} build {}", program.name, program.build.get(..8).unwrap_or(&program.build)),
             version => format!("{} {version}", program.name),
         };
-        if is_same_release { application } else { format!("{application} on {release}") }
+        Some(if is_same_release { application } else { format!("{application} on {release}") })
     }
 }
 
@@ -227,7 +250,11 @@ fn absence(reply: &GroupsReply) -> Vec<String> {
     let GroupsReply { groups, absent, .. } = reply;
     let mut sentences = Vec::new();
     if absent.without_quorum > 0 {
-        sentences.push(format!("{} no quorum.", share(absent.without_quorum, *groups)));
+        sentences.push(format!(
+            "{} no quorum{}.",
+            share(absent.without_quorum, *groups),
+            without_quorum(absent)
+        ));
     }
     if absent.under_replicated == 0 {
         return sentences;
@@ -255,7 +282,9 @@ fn absence(reply: &GroupsReply) -> Vec<String> {
 
 /// The unhealthy groups that no recognized cause explains.
 fn other_groups(reply: &GroupsReply, has_lasted: bool) -> Vec<Problem> {
-    let is_shown = |group: &&UnhealthyGroup| !group.is_consequence && (has_lasted || !group.is_moving);
+    // A move that hangs raises an alarm. But so does an absent or full node, whose replicas are then moved in the ordinary way.
+    let may_hang = has_lasted && reply.absent.nodes.is_empty() && reply.full.nodes.is_empty();
+    let is_shown = |group: &&UnhealthyGroup| !group.is_consequence && (may_hang || !group.is_moving);
     let mut by_text: Vec<Vec<&UnhealthyGroup>> = Vec::new();
     for group in reply.ill.iter().filter(is_shown) {
         match by_text.iter_mut().find(|same| same.iter().any(|known| known.text == group.text)) {
@@ -282,6 +311,12 @@ fn other_groups(reply: &GroupsReply, has_lasted: bool) -> Vec<Problem> {
 fn share(count: usize, groups: usize) -> String {
     let noun = if groups == 1 { "group" } else { "groups" };
     format!("{} of {} {noun} {}", number(count), number(groups), if count == 1 { "has" } else { "have" })
+}
+
+/// For example ": groups 4 and 7".
+fn without_quorum(impact: &Impact) -> String {
+    let is_all = impact.without_quorum_ids.len() == impact.without_quorum;
+    format!("{} {}", if is_all { ":" } else { ", such as" }, named("group", &impact.without_quorum_ids))
 }
 
 /// For example "two of three copies".

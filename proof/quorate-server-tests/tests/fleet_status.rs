@@ -137,12 +137,7 @@ fn a_dead_node_is_one_problem_that_tells_when_its_groups_are_copied() {
     assert!(!cluster.problems()[0].contains("copied"));
     cluster.run("group balance --resume");
     cluster.pass(260);
-    assert_eq!(
-        cluster.problems(),
-        [
-            "problem: Node 4 does not respond. The catalog cannot lose another voter. Start node 4 again, or replace it."
-        ]
-    );
+    assert_eq!(cluster.problems(), ["problem: Node 4 does not respond. Start node 4 again, or replace it."]);
 }
 
 #[test]
@@ -162,6 +157,7 @@ fn a_join_and_its_moves_are_events_and_no_faults() {
         assert!(problems.iter().all(|line| line.starts_with("note: ")), "{problems:?}");
         cluster.world.block_on(World::pass(Duration::from_millis(100)));
     }
+    assert_eq!((1..=4).map(|id| cluster.metric(id, "failed_")).sum::<f64>(), 0.0);
     let events = cluster.events();
     assert_eq!(raised(&events), 0, "{events:?}");
     assert!(events.iter().filter_map(|event| event["moves"].as_u64()).sum::<u64>() >= 9, "{events:?}");
@@ -182,8 +178,8 @@ fn an_upgrade_can_be_followed() {
 }
 
 #[test]
-fn a_full_disk_is_one_problem() {
-    let cluster = Cluster::of(3);
+fn a_full_disk_is_one_problem_and_stops_writes_with_a_dead_node() {
+    let mut cluster = Cluster::of(3);
     cluster.world.machine([127, 0, 1, 3]).disk("/").set_capacity(Some(1 << 20));
     cluster.pass(5);
     for group in 1..=GROUPS {
@@ -195,6 +191,14 @@ fn a_full_disk_is_one_problem() {
         text.starts_with(
             "problem: The disk of node 3 is full. 12 of 12 groups have space for two of three copies."
         ),
+        "{text}"
+    );
+
+    cluster.kill(2);
+    cluster.pass(20);
+    let [_, text] = cluster.problems().try_into().unwrap();
+    assert!(
+        text.contains("12 of 12 groups have too few voters with space for new data, such as groups 1, 2"),
         "{text}"
     );
 }
@@ -243,7 +247,7 @@ fn the_metrics_and_the_history_count_the_groups() {
     assert_eq!(growth(&cluster)[2], 1.0);
     assert!(
         cluster.problems()[0]
-            .contains("1 of 12 groups has no quorum. 11 of 12 groups have two of three copies. ")
+            .contains("1 of 12 groups has no quorum: group 1. 11 of 12 groups have two of three copies. ")
     );
 }
 
@@ -255,6 +259,9 @@ fn a_backup_without_a_quorum_says_so_and_ends_soon() {
     cluster.pass(5);
     let began = cluster.world.elapsed();
     let text = cluster.run("backup --to /backup");
-    assert!(text.contains("still waiting") && text.contains("error: "), "{text}");
+    assert!(
+        text.contains("still waiting") && text.contains("error: ") && !text.contains("--partial"),
+        "{text}"
+    );
     assert!(cluster.world.elapsed() - began < Duration::from_secs(20));
 }

@@ -60,11 +60,15 @@ pub(crate) async fn backup(
     let is_partial = args.partial && application.has_groups();
     // Returns the file that was written, and what it lacks.
     let take = async |path: PathBuf| {
+        await_quorum(global).await?;
         if !is_partial {
-            let info = download(global, &path).await.map_err(|error| match application.has_groups() {
-                true => error.with_note("if groups are missing, `backup --partial` saves the others"),
-                false => error,
-            })?;
+            let info =
+                download_from(global, "/v1/backup", &path, BackupFile::finish).await.map_err(|error| {
+                    match application.has_groups() {
+                        true => error.with_note("if groups are missing, `backup --partial` saves the others"),
+                        false => error,
+                    }
+                })?;
             return Ok::<_, Failure>((path, info, None));
         }
         let backup =
@@ -115,19 +119,23 @@ pub(crate) async fn backup(
 
 /// Writes a backup to a file. If a server fails, another one of `--server` does the work.
 pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
+    await_quorum(global).await?;
     download_from(global, "/v1/backup", to, BackupFile::finish).await
 }
 
-/// The same from any route that sends a backup, with the function that ends the file.
+/// Fails soon without a quorum. The request for a backup would be repeated on each server for as long as a large snapshot may take.
+pub(super) async fn await_quorum(global: &Global) -> Result<(), Failure> {
+    global.client(admin::TIMEOUT).status(true).await?;
+    Ok(())
+}
+
+/// Writes the backup of any route to a file, with the function that ends the file.
 pub(super) async fn download_from<T>(
     global: &Global,
     route: &str,
     to: &Path,
     finish: fn(BackupFile) -> Result<T, BackupError>,
 ) -> Result<T, Failure> {
-    // Without a quorum, the request for the backup would be repeated on each server for as long as a large snapshot may take.
-    global.client(admin::TIMEOUT).status(true).await?;
-
     let client = global.client(TIMEOUT);
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {

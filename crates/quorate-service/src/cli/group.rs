@@ -169,6 +169,7 @@ async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
         GroupCommand::Import { from } => import(global, from).await,
         GroupCommand::Recover { to } => {
             SavedGroups::refuse_existing(to.clone()).await?;
+            backup::await_quorum(global).await?;
             backup::download_from(global, "/v1/admin/survivors", &to, BackupFile::finish).await?;
             restore(global, to, BTreeSet::new()).await
         }

@@ -149,15 +149,36 @@ fn copies_are_promised_only_where_the_balancer_will_make_them() {
 }
 
 #[test]
+fn a_node_that_is_only_late_is_not_declared_dead() {
+    let survey = json!({ "absent": { "nodes": [2, 3], "without_quorum": 12 } });
+    let [dead, late] = Cluster::new().without(2).survey(survey).problems().try_into().unwrap();
+    assert_eq!(dead, "Node 2 does not respond. Start node 2 again, or replace it.");
+    assert!(late.starts_with("The groups on node 3 are not reported in time."), "{late}");
+}
+
+#[test]
+fn consequences_do_not_push_a_fault_out_of_the_list() {
+    let survey = json!({
+        "absent": { "nodes": [2], "without_quorum": 200 },
+        "unseen": Vec::from_iter(100..200),
+        "nodes": { "3": { "ill": [unhealthy(4, json!("over_quota"))] } },
+    });
+    assert!(
+        Cluster::new().without(2).survey(survey).problems()[1]
+            .starts_with("Group 4 on node 3: over its quota")
+    );
+}
+
+#[test]
 fn a_full_disk_is_named_once() {
     let no_space = || json!({ "ill": [unhealthy(1, json!({ "no_space": { "node": 2 } }))] });
     let survey = json!({
-        "full": { "nodes": [2], "without_quorum": 1, "under_replicated": 8, "copies": [2, 3] },
+        "full": { "nodes": [2], "without_quorum": 1, "without_quorum_ids": [7], "under_replicated": 8, "copies": [2, 3] },
         "nodes": { "1": no_space(), "2": no_space() },
     });
     let cluster =
         Cluster::new().alarm(2, "no_space", "the disk is full").alarm(1, "ill_groups", ILL).survey(survey);
-    let text = "!The disk of node 2 is full. 1 of 12 groups has too few voters with space, so only deletions are accepted. 8 of 12 groups \
+    let text = "!The disk of node 2 is full. 1 of 12 groups has too few voters with space for new data: group 7. 8 of 12 groups \
                 have space for two of three copies. Make space there, delete data, or add nodes.";
     assert_eq!(cluster.problems(), [text]);
 }
@@ -194,6 +215,7 @@ fn an_upgrade_is_no_fault_and_names_the_program_of_each_node() {
     // One version may have a build for each architecture.
     let same = json!({ "1": mail("2.0", "a"), "2": mail("2.0", "b"), "3": mail("2.0", "c") });
     assert_eq!(Cluster::new().programs(same).problems(), [""; 0]);
+    assert_eq!(Cluster::new().programs(json!({ "1": mail("2.0", "a") })).problems(), [""; 0]);
     let unnamed = json!({ "1": mail("", "0123456789"), "2": mail("", "b"), "3": mail("", "b") });
     assert!(Cluster::new().programs(unnamed).problems()[0].contains("Node 1 runs mail build 01234567."));
 

@@ -14,6 +14,7 @@ use crate::fleet::model::catalog::{Catalog, CatalogCommand, CatalogMachine, Grou
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{Balancing, GroupId, ListedGroup};
 use crate::fleet::runtime::driver::DriverRequest;
+use crate::state::application::command::unpanicked;
 use crate::state::application::command::{Format, LogCommand};
 
 /// Groups in one entry of the catalog, and the bytes that the largest placement takes there.
@@ -27,7 +28,7 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(30);
 impl FleetClient {
     /// Waits until this node's catalog has all changes that were made before this call.
     pub(crate) async fn refresh(&self, budget: &RetryBudget) -> Result<(), GroupError> {
-        self.inner().wait_linearizable(budget.left()).await.map_err(|error| match error {
+        self.inner().reads.wait_for_catalog(budget.left()).await.map_err(|error| match error {
             ReadError::Stopped(reason) => GroupError::Stopped(reason),
             ReadError::Uninitialized => GroupError::Catalog(ProposeError::Uninitialized),
             // This read had only the rest of the time.
@@ -113,10 +114,15 @@ impl FleetClient {
         self.catalog.lock().plans.groups.len()
     }
 
-    /// Whether the commands of a group get timestamps. Asks the application once for each group that this node knows.
-    pub(crate) fn has_clock(&self, group: GroupId) -> bool {
-        let ask = || (self.setup.clocks.has_clock)(group);
-        self.catalog.plan(group).map_or_else(ask, |plan| *plan.has_clock.get_or_init(ask))
+    /// Whether the commands of a group get timestamps. Asks the application once, and only about a group that exists.
+    pub(crate) async fn has_clock(&self, group: GroupId, budget: &RetryBudget) -> Result<bool, GroupError> {
+        let plan = match self.catalog.plan(group) {
+            Some(plan) => plan,
+            None => Box::pin(self.fresh_plan(group, budget)).await?,
+        };
+        // If the application cannot create the state, neither can the replicas, which report that.
+        let ask = || unpanicked(|| (self.setup.clocks.has_clock)(group)).unwrap_or(false);
+        Ok(*plan.has_clock.get_or_init(ask))
     }
 
     /// The minimum interval of background work that visits all groups.

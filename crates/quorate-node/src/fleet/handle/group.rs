@@ -347,7 +347,7 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<LogCommand, GroupError> {
         let node = self.client.node.inner();
         let version = &node.local.state().version;
-        let uses_time = self.client.has_clock(self.id);
+        let uses_time = self.client.has_clock(self.id, budget).await?;
         let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
 
         let encode = move || LogCommand::for_cluster::<S>(&command, uses_time, version.get(), bytes_max);

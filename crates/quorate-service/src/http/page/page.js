@@ -11,6 +11,8 @@ const CONTACT_MAX = 1500;
 const ELECTION_MAX = 10000;
 /** Milliseconds within which all members notice the same change. */
 const NOTICE_MAX = 3000;
+/** The same for unhealthy groups. */
+const GROUPS_NOTICE_MAX = 35000;
 /** Number of entries in the list of events. */
 const EVENTS_MAX = 100;
 /** Number of runs that are kept. */
@@ -63,14 +65,14 @@ const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 async function main() {
   followPointer();
   for (;;) {
-    let problem;
+    let problem, hasLeft;
     try {
-      await follow(origins[0]);
+      hasLeft = await follow(origins[0]);
     } catch (error) {
       problem = error.cause;
     }
     origins.push(origins.shift());
-    failures++;
+    if (!hasLeft) failures++;
     if (failures < origins.length) continue;
     document.body.classList.toggle("old", heard !== null);
     say("#source", heard ? `Everything below is from ${clock(heard)}. Trying again…` : "Trying again…");
@@ -79,7 +81,7 @@ async function main() {
   }
 }
 
-/** Shows the events of one member until it stops sending them, or has no leader while others may have one. */
+/** Shows the events of one member until it stops sending them, or has no leader while others may have one. Returns true in the second case. */
 async function follow(origin) {
   const silence = new AbortController();
   let timer = setTimeout(() => silence.abort(), SILENCE_MAX);
@@ -109,7 +111,8 @@ async function follow(origin) {
     for (const event of events) show(JSON.parse(event.replace(/^data: /, "")), origin);
     if (leaderless !== null && Date.now() - Math.max(begun, leaderless) > SILENCE_MAX && origins.length > 1) {
       clearTimeout(timer);
-      return reader.cancel();
+      await reader.cancel();
+      return true;
     }
   }
 }
@@ -210,8 +213,19 @@ function timeline(at, nodes, known) {
   }
   const first = seconds.findIndex((second) => second.size > 0);
   const span = SPANS.find((span) => first < 0 || first >= SPANS.at(-1) - span);
+
+  // With fifty busy nodes, computing all slots again would take half a second. So only those from the first changed one on are.
+  const lanes = withLanes(known).map(({ id }) => id).join();
+  const computed = new Map(slots.filter((slot) => slot.lanes === lanes).map((slot) => [slot.at, slot]));
+  // The sample of an idle node is extended each second, which changes none of its earlier seconds.
+  const isSame = (slot, second) => slot?.byNode.size === second.size && [...second].every(([id, { from_ms }]) => slot.byNode.get(id)?.from_ms === from_ms);
   let before;
-  return seconds.map((second, index) => (before = slot(begin + index * 1000, second, known, before))).slice(-span - 1);
+  const slotOf = (second, index) => {
+    const time = end - (span - index) * 1000;
+    if (!isSame(computed.get(time), second)) computed.clear();
+    return (before = computed.get(time) ?? { ...slot(time, second, known, before), lanes });
+  };
+  return seconds.slice(-span - 1).map(slotOf);
 }
 
 /** When the last record of a node ends; 0 if there is none. */
@@ -245,7 +259,9 @@ function slot(at, byNode, known, before) {
     if (leading?.lag[id] !== undefined) return "follower";
     // A member that has led or recorded until now is gone.
     const last = before?.roles.get(id);
-    return last === "leader" || before?.byNode.has(id) ? "silent" : last;
+    if (last === "leader" || last === "silent" || before?.byNode.has(id)) return "silent";
+    // Without a leader, no other node knows about it.
+    return leading ? last : undefined;
   };
   const roles = new Map(withLanes(known).map(({ id }) => [id, roleThen(id)]));
   const failed = sum(samples.map((sample) => rate(sample, sample.failures)));
@@ -319,12 +335,15 @@ function story() {
       case "raised": {
         // The event of the silent member is the cause. Each other node would repeat it for its groups.
         if (event.alarm === "ill_groups" && silent.size > 0) break;
-        const isShared = (row) => row.alarm?.text === text && at - row.at < NOTICE_MAX && !row.alarm.ids.includes(run.node);
+        // Each node names another group, and checks them at its own pace.
+        const isAboutGroups = event.alarm === "ill_groups" && text.endsWith("with their causes");
+        const [said, within] = isAboutGroups ? ["groups are unhealthy", GROUPS_NOTICE_MAX] : [text, NOTICE_MAX];
+        const isShared = (row) => row.alarm?.text === said && at - row.at < within && !row.alarm.ids.includes(run.node);
         // Each node lacks a leader for a moment after its start.
         const isPlanned = PLANNED_ALARMS.includes(event.alarm) || (event.alarm === "no_leader" && event.at_ms < ELECTION_MAX);
         if (!rows.some(isShared)) add(isPlanned ? "member" : "alarm");
         const row = rows.find(isShared) ?? rows.at(-1);
-        row.alarm = { kind: event.alarm, text, ids: [...(row.alarm?.ids ?? []), run.node].sort((one, other) => one - other) };
+        row.alarm = { kind: event.alarm, text: said, ids: [...(row.alarm?.ids ?? []), run.node].sort((one, other) => one - other) };
         row.text = alarmText(row.alarm);
         raised.set(alarm, row);
         break;

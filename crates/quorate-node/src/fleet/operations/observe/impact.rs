@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::api::member::NodeId;
 use crate::fleet::model::catalog::locations::hosting_node;
 use crate::fleet::model::catalog::{GroupPlan, Plans};
+use crate::fleet::model::types::GroupId;
 use crate::state::records::raft_types::KnownMembers;
+
+/// Maximum groups that an impact names.
+const NAMED_MAX: usize = 10;
 
 /// The groups that have a replica on nodes with the same fault.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,11 +21,13 @@ use crate::state::records::raft_types::KnownMembers;
 pub struct Impact {
     /// The nodes with the fault that hold a replica.
     pub nodes: BTreeSet<NodeId>,
-    /// Groups whose other voters are no quorum.
+    /// Groups whose remaining voters are no quorum. A voter remains if it responds, and does not have the fault.
     pub without_quorum: usize,
-    /// Groups whose other voters are a quorum.
+    /// Up to ten of them.
+    pub without_quorum_ids: BTreeSet<GroupId>,
+    /// Groups whose remaining voters are a quorum.
     pub under_replicated: usize,
-    /// The copies that each of those has on other nodes, and its copies in all. `None` if the groups differ in these numbers.
+    /// The remaining copies of each of those, and its copies in all. `None` if the groups differ in these numbers.
     pub copies: Option<(usize, usize)>,
     /// How many of those the fleet places itself, while a healthy member could take another replica of the group. 0 while the
     /// [balancing](crate::fleet::Balancing) is paused.
@@ -29,9 +35,10 @@ pub struct Impact {
 }
 
 impl Impact {
-    /// `spare` has the members that can take further replicas.
+    /// `remaining` has the members that respond and are not `faulty`, and `spare` those that can take further replicas.
     pub(super) fn of(
         faulty: &BTreeSet<NodeId>,
+        remaining: &BTreeSet<NodeId>,
         spare: &BTreeSet<NodeId>,
         plans: &Plans,
         members: &KnownMembers,
@@ -41,9 +48,10 @@ impl Impact {
             return impact;
         }
 
-        let works = |node: &NodeId| hosting_node(members, *node).is_some_and(|host| !faulty.contains(&host));
+        let works =
+            |node: &NodeId| hosting_node(members, *node).is_some_and(|host| remaining.contains(&host));
         let mut copies = BTreeSet::new();
-        for plan in plans.groups.values() {
+        for (id, plan) in &plans.groups {
             let holders = holders(plan);
             let hosts = holders.iter().filter_map(|node| hosting_node(members, *node));
             let affected = Vec::from_iter(hosts.filter(|host| faulty.contains(host)));
@@ -55,6 +63,7 @@ impl Impact {
             let voters = &holders - &plan.placement.learners;
             if voters.iter().filter(|node| works(node)).count() < majority(voters.len()) {
                 impact.without_quorum += 1;
+                impact.without_quorum_ids.extend((impact.without_quorum <= NAMED_MAX).then_some(*id));
                 continue;
             }
             impact.under_replicated += 1;

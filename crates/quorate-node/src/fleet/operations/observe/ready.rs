@@ -76,7 +76,7 @@ impl Readiness {
     async fn placed_here(&self) -> Option<BTreeSet<GroupId>> {
         let inner = self.client.upgrade()?.inner().clone();
         let timeout = self.client.timeout;
-        inner.wait_linearizable(timeout).await.ok()?;
+        inner.reads.wait_for_catalog(timeout).await.ok()?;
 
         let placements = inner.local.placements()?;
         let members = inner.local.state().members();

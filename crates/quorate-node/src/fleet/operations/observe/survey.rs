@@ -121,14 +121,15 @@ impl Surveys {
         let responding = BTreeSet::from_iter(nodes.keys().copied());
         let absent = &BTreeSet::from_iter(members.membership.nodes().map(|(id, _)| *id)) - &responding;
         let full = BTreeSet::from_iter(nodes.iter().filter(|(_, it)| it.is_full).map(|(id, _)| *id));
-        let spare = &(&responding - &full) - &plans.balancing.drained;
+        let with_space = &responding - &full;
+        let spare = &with_space - &plans.balancing.drained;
 
         FleetSurvey {
             groups: plans.groups.len(),
             unseen_count: unseen.clone().count(),
             unseen: unseen.take(NAMED_MAX).collect(),
-            absent: Impact::of(&absent, &spare, &plans, &members),
-            full: Impact::of(&full, &spare, &plans, &members),
+            absent: Impact::of(&absent, &responding, &spare, &plans, &members),
+            full: Impact::of(&full, &with_space, &spare, &plans, &members),
             moving: moving.clone().count(),
             moves: moving.take(MOVES_MAX).map(|(id, plan)| GroupMove::of(*id, plan)).collect(),
             nodes,
