@@ -62,9 +62,9 @@ pub struct UnhealthyGroup {
     /// Whether this only follows from another fault in the reply: from an absent node, a full disk, or an unhealthy replica of the group.
     #[serde(default)]
     pub is_consequence: bool,
-    /// Whether the group is being moved. A new replica is unhealthy until it has caught up.
+    /// Whether the group is being moved, and each new replica has this problem until it has caught up.
     #[serde(default)]
-    pub is_moving: bool,
+    pub is_usual_in_move: bool,
 }
 
 /// What is wrong with a group that no responding node holds.
@@ -188,7 +188,7 @@ fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
         nodes: Vec::new(),
         text: UNSEEN.to_owned(),
         is_consequence: survey.absent.without_quorum > 0,
-        is_moving: false,
+        is_usual_in_move: false,
     });
 
     let replicas = survey.nodes.iter().flat_map(|(node, status)| status.ill.iter().map(|it| (*node, it)));
@@ -202,7 +202,7 @@ fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
             nodes: Vec::new(),
             text: problem.to_string(),
             is_consequence: is_consequence(replica, survey, &faulty),
-            is_moving: replica.is_moving,
+            is_usual_in_move: replica.is_moving && is_usual_in_move(problem),
         });
         group.nodes.push(node);
     }
@@ -224,4 +224,11 @@ fn is_consequence(replica: &GroupStatus, survey: &FleetSurvey, faulty: &BTreeSet
         Some(HealthProblem::NoSpace { node }) => full.contains(node) || absent.contains(node),
         _ => false,
     }
+}
+
+fn is_usual_in_move(problem: &HealthProblem) -> bool {
+    matches!(
+        problem,
+        HealthProblem::NoLeader | HealthProblem::ApplyLags { .. } | HealthProblem::MemberAway { .. }
+    )
 }

@@ -84,8 +84,7 @@ impl<'a> Reports<'a> {
         let has_no_successor = take(alarms, |_, kind| kind == AlarmKind::NoSuccessor);
 
         let mut sentences = vec![format!("{} {verb} not respond.", named("Node", &silent))];
-        // The counts include the groups on late members, which may well work.
-        let groups = self.groups.filter(|_| self.late().is_empty());
+        let groups = self.counted_groups();
         sentences.extend(groups.into_iter().flat_map(absence));
         sentences.extend(self.quorum_consequence(cannot_commit, has_no_successor).map(str::to_owned));
         let start = format!("Start {} again", named("node", &silent));
@@ -106,6 +105,11 @@ impl<'a> Reports<'a> {
             named("node", &late)
         );
         (!late.is_empty()).then_some(Problem { is_fault: has_lasted, text })
+    }
+
+    /// The groups, if their counts can be trusted. They treat a late member as lost, although its replicas may well work.
+    fn counted_groups(&self) -> Option<&GroupsReply> {
+        self.groups.filter(|_| self.late().is_empty())
     }
 
     /// The members that run, but have not told the status of their groups.
@@ -133,7 +137,7 @@ impl<'a> Reports<'a> {
 
     /// The alarm of a single group says all that there is to say. In a fleet, it lacks the consequence for the groups.
     fn full_disks(&self, alarms: &mut Vec<Raised<'a>>) -> Option<Problem> {
-        let GroupsReply { groups, full, .. } = self.groups?;
+        let full = &self.groups?.full;
         let nodes = named("node", &full.nodes);
         let mut sentences = vec![match full.nodes.len() {
             0 => return None,
@@ -143,16 +147,7 @@ impl<'a> Reports<'a> {
         let follows = |kind| matches!(kind, AlarmKind::NoSpace | AlarmKind::SnapshotFailed);
         take(alarms, |node, kind| follows(kind) && full.nodes.contains(&node));
 
-        if full.without_quorum > 0 {
-            let share = share(full.without_quorum, *groups);
-            sentences
-                .push(format!("{share} too few voters with space for new data{}.", without_quorum(full)));
-        }
-        if full.under_replicated > 0 {
-            let copies =
-                copies(full).map_or("a copy without space".to_owned(), |it| format!("space for {it}"));
-            sentences.push(format!("{} {copies}.", share(full.under_replicated, *groups)));
-        }
+        sentences.extend(self.counted_groups().into_iter().flat_map(lack_of_space));
         sentences.push("Make space there, delete data, or add nodes.".to_owned());
         Some(Problem { is_fault: true, text: sentences.join(" ") })
     }
@@ -280,11 +275,25 @@ fn absence(reply: &GroupsReply) -> Vec<String> {
     sentences
 }
 
+/// What the full disks mean for the groups.
+fn lack_of_space(GroupsReply { groups, full, .. }: &GroupsReply) -> Vec<String> {
+    let mut sentences = Vec::new();
+    if full.without_quorum > 0 {
+        let share = share(full.without_quorum, *groups);
+        sentences.push(format!("{share} too few voters with space for new data{}.", without_quorum(full)));
+    }
+    if full.under_replicated > 0 {
+        let copies = copies(full).map_or("a copy without space".to_owned(), |it| format!("space for {it}"));
+        sentences.push(format!("{} {copies}.", share(full.under_replicated, *groups)));
+    }
+    sentences
+}
+
 /// The unhealthy groups that no recognized cause explains.
 fn other_groups(reply: &GroupsReply, has_lasted: bool) -> Vec<Problem> {
     // A move that hangs raises an alarm. But so does an absent or full node, whose replicas are then moved in the ordinary way.
     let may_hang = has_lasted && reply.absent.nodes.is_empty() && reply.full.nodes.is_empty();
-    let is_shown = |group: &&UnhealthyGroup| !group.is_consequence && (may_hang || !group.is_moving);
+    let is_shown = |group: &&UnhealthyGroup| !group.is_consequence && (may_hang || !group.is_usual_in_move);
     let mut by_text: Vec<Vec<&UnhealthyGroup>> = Vec::new();
     for group in reply.ill.iter().filter(is_shown) {
         match by_text.iter_mut().find(|same| same.iter().any(|known| known.text == group.text)) {

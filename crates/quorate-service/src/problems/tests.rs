@@ -154,6 +154,10 @@ fn a_node_that_is_only_late_is_not_declared_dead() {
     let [dead, late] = Cluster::new().without(2).survey(survey).problems().try_into().unwrap();
     assert_eq!(dead, "Node 2 does not respond. Start node 2 again, or replace it.");
     assert!(late.starts_with("The groups on node 3 are not reported in time."), "{late}");
+
+    let survey = json!({ "absent": { "nodes": [3] }, "full": { "nodes": [2], "without_quorum": 12 } });
+    let problems = Cluster::new().survey(survey).problems();
+    assert_eq!(problems[0], "!The disk of node 2 is full. Make space there, delete data, or add nodes.");
 }
 
 #[test]
@@ -189,6 +193,9 @@ fn a_move_is_a_fault_only_once_it_raises_an_alarm() {
         Vec::from_iter((1..=12).map(|id| json!({ "id": id, "is_moving": true, "illness": "no_leader" })));
     let cluster = || Cluster::new().survey(json!({ "nodes": { "3": { "ill": arriving } } }));
     assert_eq!(cluster().problems(), [""; 0]);
+    let over_quota =
+        json!({ "nodes": { "3": { "ill": [{ "id": 1, "is_moving": true, "illness": "over_quota" }] } } });
+    assert_eq!(Cluster::new().survey(over_quota).problems().len(), 1);
     assert_eq!(cluster().alarm(1, "membership_change", "in progress").problems(), ["Node 1: in progress"]);
 
     let [text] = cluster().alarm(3, "ill_groups", ILL).problems().try_into().unwrap();

@@ -116,13 +116,18 @@ impl FleetClient {
 
     /// Whether the commands of a group get timestamps. Asks the application once, and only about a group that exists.
     pub(crate) async fn has_clock(&self, group: GroupId, budget: &RetryBudget) -> Result<bool, GroupError> {
-        let plan = match self.catalog.plan(group) {
-            Some(plan) => plan,
-            None => Box::pin(self.fresh_plan(group, budget)).await?,
-        };
-        // If the application cannot create the state, neither can the replicas, which report that.
-        let ask = || unpanicked(|| (self.setup.clocks.has_clock)(group)).unwrap_or(false);
-        Ok(*plan.has_clock.get_or_init(ask))
+        let plan = self.plan(group, budget).await?;
+        if let Some(has_clock) = plan.has_clock.get() {
+            return Ok(*has_clock);
+        }
+
+        let asked = unpanicked(|| (self.setup.clocks.has_clock)(group));
+        let has_clock = asked.map_err(|panic| GroupError::Invalid {
+            cause: format!(
+                "the application panicked while it created the empty state of group {group}: {panic}"
+            ),
+        })?;
+        Ok(*plan.has_clock.get_or_init(|| has_clock))
     }
 
     /// The minimum interval of background work that visits all groups.

@@ -347,7 +347,10 @@ impl<S: StateMachine> Group<S> {
     ) -> Result<LogCommand, GroupError> {
         let node = self.client.node.inner();
         let version = &node.local.state().version;
-        let uses_time = self.client.has_clock(self.id, budget).await?;
+        let uses_time = match self.client.has_clock(self.id, budget).await {
+            Ok(has_clock) => has_clock,
+            Err(error) => return counted(node.proposals.meter(), budget.began, Err(error)),
+        };
         let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
 
         let encode = move || LogCommand::for_cluster::<S>(&command, uses_time, version.get(), bytes_max);
@@ -364,10 +367,9 @@ impl<S: StateMachine> Group<S> {
         let node = self.client.inner();
         let began = budget.began;
         let result = Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await;
-        record(node.proposals.meter(), began, &result);
 
         let version = &node.local.state().version;
-        match result {
+        match counted(node.proposals.meter(), began, result) {
             Err(GroupError::NoResponse { cause }) => {
                 Err(GroupError::NoResponse { cause: explain::<S>(cause, version) })
             }
@@ -409,8 +411,7 @@ impl<S: StateMachine> Group<S> {
         budget: &mut RetryBudget,
     ) -> Result<Arc<ReplicaState>, GroupError> {
         let result = Box::pin(self.client.read(self.id, by_lease, budget)).await;
-        record(self.client.inner().reads.meter(), budget.began, &result);
-        result
+        counted(self.client.inner().reads.meter(), budget.began, result)
     }
 
     /// Runs `read` under the read lock of the state, and adds the index of that.
@@ -435,14 +436,15 @@ impl<S: StateMachine> Group<S> {
     }
 }
 
-/// Counts a call in the metrics of the node.
+/// Counts a call in the metrics of the node, and returns its result.
 ///
 /// A call for a group that does not exist, or that another node serves, is left out. Applications look for their groups in this way, and
 /// an alert on failures would fire for a healthy cluster.
-fn record<T>(meter: &Meter, began: Instant, result: &Result<T, GroupError>) {
+fn counted<T>(meter: &Meter, began: Instant, result: Result<T, GroupError>) -> Result<T, GroupError> {
     if !matches!(result, Err(GroupError::NotFound { .. } | GroupError::NotHere { .. })) {
-        meter.record(began.elapsed(), result);
+        meter.record(began.elapsed(), &result);
     }
+    result
 }
 
 impl<S> Clone for Group<S> {

@@ -8,7 +8,7 @@ use crate::cluster::fleet_hooks::GroupTotals;
 use crate::fleet::model::catalog;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::reports::{BalanceReport, SpaceReport};
-use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupLoad, GroupStatus};
+use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupLoad, GroupStatus, HealthProblem};
 
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
@@ -42,7 +42,8 @@ impl FleetDriver {
 
         self.publish_totals(&status);
 
-        unhealthy.sort_unstable();
+        let ill_count = unhealthy.len();
+        keep_named(&mut unhealthy);
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {
             let running = self.replicas.get(&key).map(|replica| replica.group);
@@ -61,8 +62,8 @@ impl FleetDriver {
             catalog_version: catalog::VERSION,
             replicas: self.replicas.len() + self.absent.len(),
             pinning: log.pinning().into_iter().filter_map(group_of).take(NAMED_MAX).collect(),
-            ill_count: unhealthy.len(),
-            ill: unhealthy.iter().take(NAMED_MAX).filter_map(|(_, key)| self.group_status(*key)).collect(),
+            ill_count,
+            ill: unhealthy.iter().filter_map(|(_, key)| self.group_status(*key)).collect(),
             log_bytes: log.bytes(),
             key_bytes: usage.key_bytes,
             session_bytes: usage.session_bytes,
@@ -147,11 +148,36 @@ impl FleetDriver {
     }
 }
 
+/// Keeps the unhealthy replicas that a status names, worst first.
+///
+/// A dead node takes the leader or a member from thousands of groups. Those give way, or they would hide each milder problem.
+fn keep_named(unhealthy: &mut Vec<(HealthProblem, Key)>) {
+    unhealthy.sort_unstable();
+    unhealthy.sort_by_key(|(problem, _)| {
+        matches!(problem, HealthProblem::NoLeader | HealthProblem::MemberAway { .. })
+    });
+    unhealthy.truncate(NAMED_MAX);
+    unhealthy.sort_unstable();
+}
+
 /// Adds a group to a list of those with the greatest values, in descending order. A value of 0 is left out.
 fn keep_greatest(greatest: &mut Vec<GroupLoad>, group: GroupLoad, value: fn(&GroupLoad) -> u64) {
     let place = greatest.partition_point(|other| value(other) >= value(&group));
     if place < GREATEST_MAX && value(&group) > 0 {
         greatest.insert(place, group);
         greatest.truncate(GREATEST_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_without_a_leader_hide_no_milder_problem() {
+        let mut unhealthy = Vec::from_iter((1..=200).map(|key| (HealthProblem::NoLeader, key)));
+        unhealthy.push((HealthProblem::OverQuota, 201));
+        keep_named(&mut unhealthy);
+        assert_eq!((unhealthy.len(), unhealthy.last()), (NAMED_MAX, Some(&(HealthProblem::OverQuota, 201))));
     }
 }
