@@ -170,7 +170,9 @@ impl Joining {
         let mut failed_seeds = FailedSeeds::default();
         let mut backoff = BACKOFF;
         let mut turn = 0usize;
-        let (mut leader, mut logged) = (None, String::new());
+        let mut leader = None;
+        // The address and the cause of the attempt before this one.
+        let mut previous: Option<(String, String)> = None;
         loop {
             if let Some(reason) = self.local.lifecycle().stop_reason() {
                 return Err(JoinError::Stopped(reason));
@@ -213,12 +215,14 @@ impl Joining {
                 },
             };
             if deadline <= Instant::now() {
+                // The deadline has cut this attempt short, so its error says nothing about the member.
+                let (addr, cause) = previous.unwrap_or((addr, cause));
                 return Err(JoinError::Unreachable { addr, waited: within, cause });
             }
-            if cause != logged {
+            if previous.as_ref().is_none_or(|(_, logged)| *logged != cause) {
                 tracing::info!(%addr, %cause, "cannot join yet; trying again");
-                logged = cause;
             }
+            previous = Some((addr, cause));
             tokio::select! {
                 biased;
                 () = self.agreed_to_bootstrap.notified() => backoff = BACKOFF,

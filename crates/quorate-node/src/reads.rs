@@ -140,7 +140,13 @@ impl Reads {
                 Ok(Err(Unanswered::NotAccepted(
                     NotAccepted::NoLeader { .. } | NotAccepted::LeaderUnreachable { .. },
                 ))) if Instant::now() < deadline => {}
-                Ok(Err(unanswered)) => return Err(unanswered.into()),
+                Ok(Err(mut unanswered)) => {
+                    // The error names the timeout of the last round, which may have had only a moment.
+                    if let Unanswered::NotAccepted(reason) = &mut unanswered {
+                        reason.waited(within);
+                    }
+                    return Err(unanswered.into());
+                }
                 Err(_) => return Err(NotAccepted::NoLeader { waited: within }.into()),
             }
         }

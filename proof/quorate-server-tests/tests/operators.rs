@@ -91,6 +91,30 @@ fn without_a_majority_nothing_is_accepted_and_each_command_says_so() {
 }
 
 #[test]
+fn a_join_without_a_quorum_reports_the_answer_of_the_member() {
+    let cluster = Cluster::of(&[""; 3]);
+    cluster.kill(&[1, 2]);
+    cluster.serve(4, "");
+    let said = cluster.exits(4, "join 127.0.1.3:7500 --timeout 45", 1, "a quorum of the voters");
+    assert!(said.contains("leader") && !said.contains("no connection"), "{said}");
+}
+
+#[test]
+fn readers_that_share_a_round_each_report_their_own_timeout() {
+    let cluster = Cluster::of(&[""; 3]);
+    cluster.kill(&[1, 2]);
+    let status_within = async |ms| {
+        let client = cluster.client.pinned("127.0.1.3:7400").with_timeout(Duration::from_millis(ms));
+        client.status(true).await.unwrap_err().to_string()
+    };
+    let (short, long) =
+        cluster.world.block_on(async { tokio::join!(status_within(1000), status_within(2000)) });
+    // A server gives up a tenth of the time before its client.
+    assert!(short.contains("within 900 ms"), "{short}");
+    assert!(long.contains("within 1800 ms"), "{long}");
+}
+
+#[test]
 fn an_interface_is_given_by_its_number() {
     for option in ["listen", "peer-listen"] {
         let line = format!("serve --id 1 --data /data --{option} [fe80::1%eth0]:7000");
@@ -374,5 +398,5 @@ fn a_node_serves_no_anonymous_client_until_its_token_file_is_usable() {
 fn the_client_port_taken_for_the_peer_port() {
     let cluster = Cluster::of(&[""]);
     cluster.serve(2, "");
-    cluster.exits(2, "join 127.0.1.1:7400 --timeout 45", 1, "no member answered");
+    cluster.exits(2, "join 127.0.1.1:7400 --timeout 45", 1, "no member at 127.0.1.1:7400 accepted this node");
 }

@@ -763,8 +763,8 @@ pub enum JoinError {
         /// The address.
         addr: String,
     },
-    /// No member answered in time, or the process at the address does not speak the protocol.
-    #[error("no member answered at {addr} within {} ms ({cause}); check the address and that the member runs", waited.as_millis())]
+    /// No member answered in time, the members have no leader, or the process at the address does not speak the protocol.
+    #[error("no member at {addr} accepted this node within {} ms ({cause}); check the address, and that a quorum of the voters is up", waited.as_millis())]
     Unreachable {
         /// The address.
         addr: String,

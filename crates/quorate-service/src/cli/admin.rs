@@ -164,7 +164,9 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             done(global, &format!("node {id} is no longer a member"))
         }
         MemberCommand::Drain { .. } if !has_groups => {
-            Err(Failure::new(Exit::Failed, "no_groups", "only a cluster with many groups can drain a member"))
+            let error = "only a cluster with many groups can drain a member, and this program has one group; \
+                         for such a cluster, use the program that its nodes run";
+            Err(Failure::new(Exit::Failed, "no_groups", error))
         }
         MemberCommand::Drain { id, undo } => balance::drain(global, id, undo).await,
         MemberCommand::Refill(args) => verify::refill(global, args).await,

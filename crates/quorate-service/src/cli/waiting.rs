@@ -24,12 +24,16 @@ pub(super) async fn reason(global: &Global, reach: Reach) -> Option<String> {
 
     let lacks_leader = responding.clone().all(|(_, status)| status.leader.is_none());
     match responding.next() {
-        Some((server, status)) if lacks_leader || reach != Reach::Long => Some(format!(
+        // No advice: such a command may send many requests, and --timeout limits each of them. `lock` has --wait instead.
+        Some((server, status)) if reach == Reach::Long && lacks_leader => {
+            Some(format!("still waiting: {server} responds{}", obstacle(status)))
+        }
+        _ if reach == Reach::Long => None,
+        Some((server, status)) => Some(format!(
             "still waiting: {server} responds{}; use --timeout to limit the wait",
             obstacle(status)
         )),
-        _ if reach == Reach::Long => None,
-        _ => Some(format!(
+        None => Some(format!(
             "no response yet from {}; use --timeout to limit the wait, --server to try other nodes",
             global.server.join(", ")
         )),
