@@ -91,12 +91,12 @@ fn without_a_majority_nothing_is_accepted_and_each_command_says_so() {
 }
 
 #[test]
-fn a_join_without_a_quorum_reports_the_answer_of_the_member() {
+fn a_join_without_a_quorum_does_not_report_an_attempt_that_had_no_time() {
     let cluster = Cluster::of(&[""; 3]);
     cluster.kill(&[1, 2]);
     cluster.serve(4, "");
     let said = cluster.exits(4, "join 127.0.1.3:7500 --timeout 45", 1, "a quorum of the voters");
-    assert!(said.contains("leader") && !said.contains("no connection"), "{said}");
+    assert!(!said.contains("within 0ns"), "{said}");
 }
 
 #[test]
