@@ -30,6 +30,9 @@ const LEADS_MIN: u32 = 4;
 /// Maximum number of times that this period doubles.
 const DOUBLINGS_MAX: u32 = 6;
 
+/// Election timeouts without progress of another voter, after which a [`Relay`] ends.
+const RELAY_TIMEOUTS: u32 = 2;
+
 /// What is expected of a voter besides its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VoterAttributes {
@@ -48,6 +51,19 @@ pub(crate) struct DueTransfer {
     since: Time,
     /// The end of the leader's log at that time.
     log_end: u64,
+}
+
+/// A leadership that a log-only voter has got by a transfer, in order to pass it on to another voter.
+///
+/// Suppose that leader A cannot bring voter B up to date, for example because B needs a snapshot and A's state is damaged. A transfers to
+/// the log-only voter, which has the entries that B lacks. But A is the first voter to be ready again. If it got the leadership back at
+/// once, B would never catch up. So A is no successor while another voter gains entries. That ends, because the log does not grow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Relay<NodeId> {
+    /// The leader that has made the transfer.
+    from: NodeId,
+    /// The start of the leadership, or when another voter last gained entries.
+    progress_at: Time,
 }
 
 impl VoterAttributes {
@@ -177,14 +193,42 @@ impl<L: RaftLeaderId> Replica<L> {
             progress.mode == Mode::Snapshot && !self.attributes_of(id).log_only
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
-        let voters =
-            leader.peers.iter().filter(|(id, progress)| effective.is_successor(id) && is_ready(progress));
+        let excluded = self.relays_from(now);
+        let voters = leader.peers.iter().filter(|(id, progress)| {
+            effective.is_successor(id) && Some(*id) != excluded && is_ready(progress)
+        });
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
         let better =
             ranked.filter(|(rank, _)| *rank > own || fails || rank.0 && effective.is_last_resort(&self.id));
         let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
+    }
+
+    /// Begins a [`Relay`] on a log-only voter that has just been elected by a transfer.
+    pub(crate) fn begin_relay(&mut self, now: Time, from: L::NodeId) {
+        if let RoleState::Leader(leader) = &mut self.role {
+            leader.relay = Some(Relay { from, progress_at: now });
+        }
+    }
+
+    /// Extends the [`Relay`], if there is one, because `peer` has gained entries.
+    pub(crate) fn extend_relay(&mut self, now: Time, peer: &L::NodeId) {
+        let is_awaited =
+            self.relays_from(now).is_some_and(|from| from != peer && self.effective().is_successor(peer));
+        if is_awaited
+            && let RoleState::Leader(leader) = &mut self.role
+            && let Some(relay) = &mut leader.relay
+        {
+            relay.progress_at = now;
+        }
+    }
+
+    /// The former leader, for as long as the [`Relay`] lasts.
+    fn relays_from(&self, now: Time) -> Option<&L::NodeId> {
+        let relay = self.leading()?.relay.as_ref()?;
+        let end = relay.progress_at + self.options.election_timeout_max.saturating_mul(RELAY_TIMEOUTS);
+        (now < end).then_some(&relay.from)
     }
 
     // --- Entries that log-only voters keep for others.

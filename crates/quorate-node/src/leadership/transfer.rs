@@ -180,7 +180,7 @@ impl LeadershipTransfer {
     ///
     /// Suppose that the certificate of leader A has expired, and voter B restarts. B refuses new connections with A. A still commits
     /// with the log-only voter over their old connection, so B would stay excluded. The log-only voter reaches B, and as a leader it
-    /// transfers to a voter with a state as soon as that one has caught up.
+    /// transfers to B once B has caught up. It returns the leadership to A only if B gains no entries.
     ///
     /// The same helps if B needs a snapshot, and the state of A is damaged: the log-only voter has kept the entries that B lacks.
     async fn relay(&self, own: &HealthConditions) -> Option<NodeId> {
