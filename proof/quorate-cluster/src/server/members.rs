@@ -133,13 +133,17 @@ impl World {
         let servers: Vec<u8> = self.awake().into_iter().filter(|other| *other != except).collect();
         let Some(first) = servers.first().copied() else { return Ok(false) };
         let was_alone = !self.is_at_once();
-        let before = self.members(first);
+        let mut before = self.members(first);
         self.model.may_elect();
         let done = self.command(arguments, &servers)?;
         if let Some(uid) = leaves.filter(|_| !matches!(done.code, Some(1 | 5))) {
             self.model.leaves(&uid, "an operator removed it");
         }
-        let after = self.members(first);
+        let mut after = self.members(first);
+        let joining = self.joining_ids(before.as_deref().unwrap_or_default(), except);
+        for members in before.iter_mut().chain(&mut after) {
+            members.retain(|member| !joining.contains(&member.id));
+        }
         let is_alone = was_alone && !self.is_at_once() && self.disks.iter().all(|disk| !disk.joins);
         let has_changed = before.is_some() && after.is_some() && before != after;
         // A command of several steps may say that the new node is a learner now.
@@ -154,6 +158,20 @@ impl World {
         }
         self.observe()?;
         Ok(done.is_ok())
+    }
+
+    /// The nodes that may add or promote themselves at any moment: they run with `--join`, and are no voters among `members`. The new node
+    /// of a refused replacement is one of them after its next start.
+    fn joining_ids(&self, members: &[Member], except: u8) -> Vec<u64> {
+        let mut ids = Vec::new();
+        for machine in self.machines.iter().filter(|machine| machine.number != except) {
+            let has_seeds = machine.started_with.iter().flatten().any(|flag| flag.starts_with("--join="));
+            let is_voter = members.iter().any(|member| member.id == machine.id && member.votes);
+            if has_seeds && !is_voter {
+                ids.push(machine.id);
+            }
+        }
+        ids
     }
 
     /// The members, as the leader knows them.
