@@ -179,12 +179,16 @@ impl World {
     }
 
     /// Whether this machine has a replica of a group without a quorum. A node that starts is ready only when its replicas have caught up.
-    /// The group of the registers is on all machines but the first, so it can lack a quorum while the cluster has one.
     fn has_group_without_quorum(&self, number: u8) -> bool {
+        number != 1 && self.registers_lack_quorum()
+    }
+
+    /// In a fleet of several machines, the group of the registers is on all but the first. So it can lack a quorum while the cluster has one.
+    pub(crate) fn registers_lack_quorum(&self) -> bool {
         let serving = self.serving();
         let voters = Vec::from_iter(self.disks.iter().skip(1).filter_map(|disk| disk.uid.as_ref()));
         let has_quorum = 2 * voters.iter().filter(|uid| serving.contains(**uid)).count() > voters.len();
-        self.terms.workload == Workload::ServiceFleet && number != 1 && !has_quorum
+        self.terms.workload == Workload::ServiceFleet && !voters.is_empty() && !has_quorum
     }
 
     /// The promise that is broken if this machine never serves.

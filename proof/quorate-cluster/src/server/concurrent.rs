@@ -207,6 +207,9 @@ impl World {
 
     /// A machine that must serve, and fails to read the keys of the clients. Only these reads show the loss of a last write.
     fn late_final_read(&mut self) -> Result<Late, Trouble> {
+        if self.registers_lack_quorum() {
+            return Ok(None);
+        }
         let Some(Concurrent { cluster, history, .. }) = &self.concurrent else { return Ok(None) };
         let (cluster, shared, serving) = (cluster.clone(), history.clone(), self.serving());
         for number in self.awake() {
