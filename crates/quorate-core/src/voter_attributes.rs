@@ -2,7 +2,8 @@
 //!
 //! Votes do not depend on any of this. A **log-only voter** (witness) is a voter whose state machine is empty. It cannot bring a peer
 //! up to date with a snapshot, so it keeps its log entries until all voters with a state hold them. It leads only as a last
-//! resort, rejects proposals and reads, and hands leadership over as soon as another voter has caught up.
+//! resort, rejects proposals and reads, and hands leadership over once another voter has caught up. If it was elected by a transfer, it
+//! returns the leadership to the former leader only when no other voter gains entries.
 //!
 //! A **priority** only delays the campaigns of other voters, and makes a leader hand over. If it refused votes, the only node with
 //! the latest log might never win.
@@ -193,9 +194,13 @@ impl<L: RaftLeaderId> Replica<L> {
             progress.mode == Mode::Snapshot && !self.attributes_of(id).log_only
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
-        let excluded = self.relays_from(now);
+        // During a relay, the successor must have the whole log. A transfer stops the heartbeats, so the former leader would win an
+        // election while the rest crosses a slow link.
+        let ends_relay = |id, progress: &Progress<L::Committed>| {
+            self.relays_from(now).is_none_or(|from| from != id && progress.matched() == self.log.last())
+        };
         let voters = leader.peers.iter().filter(|(id, progress)| {
-            effective.is_successor(id) && Some(*id) != excluded && is_ready(progress)
+            effective.is_successor(id) && is_ready(progress) && ends_relay(*id, progress)
         });
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
