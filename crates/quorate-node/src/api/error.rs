@@ -31,7 +31,7 @@ pub enum NotAccepted {
         leader: NodeId,
         /// How long the node tried.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error of the last attempt that had time to finish, or else of the only one.
         cause: String,
     },
     /// The disk of the leader is full, and so are the disks of all voters that could lead instead. Or so many voters have no space
@@ -770,7 +770,7 @@ pub enum JoinError {
         addr: String,
         /// How long the node tried.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error of the last attempt that had time to finish, or else of the only one.
         cause: String,
     },
     /// The cluster rejected the node.

@@ -86,7 +86,10 @@ impl Leadership {
                 Err(failure) => failure,
             };
             attempts.is_in_doubt |= failure.is_in_doubt() && attempts.effect != RequestEffect::Query;
-            attempts.cause = failure.to_string();
+            // The error of an attempt that the deadline has cut short says less than the one before it.
+            if attempts.cause.is_empty() || attempts.remaining() > Duration::ZERO {
+                attempts.cause = failure.to_string();
+            }
             match failure {
                 // The hint may be stale as well. Follow it at once only if it names another node.
                 PeerCallError::Redirect(next) => {

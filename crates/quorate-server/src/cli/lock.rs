@@ -146,7 +146,9 @@ async fn acquire(global: &ServerGlobal, args: &LockArgs, signals: &mut Signals) 
             return Err(interrupted(signal));
         }
         // The time may have ended during the first requests. A lock that is free then gets one more try.
-        if let Some(cause) = obstacle(&client, &args.key, &holder).await.map_err(failed)? {
+        let obstacle = obstacle(&client, &args.key, &holder).await;
+        let after_wait = |error| failed(error).with_note("this was the last request, after --wait had ended");
+        if let Some(cause) = obstacle.map_err(after_wait)? {
             return Err(not_free(&cause));
         }
     }
