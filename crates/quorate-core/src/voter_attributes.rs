@@ -3,7 +3,7 @@
 //! Votes do not depend on any of this. A **log-only voter** (witness) is a voter whose state machine is empty. It cannot bring a peer
 //! up to date with a snapshot, so it keeps its log entries until all voters with a state hold them. It leads only as a last
 //! resort, rejects proposals and reads, and hands leadership over once another voter has caught up. If it was elected by a transfer, it
-//! returns the leadership to the former leader only when no other voter gains entries.
+//! returns the leadership to its predecessor only if it cannot bring another voter up to date.
 //!
 //! A **priority** only delays the campaigns of other voters, and makes a leader hand over. If it refused votes, the only node with
 //! the latest log might never win.
@@ -31,8 +31,10 @@ const LEADS_MIN: u32 = 4;
 /// Maximum number of times that this period doubles.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// Election timeouts without progress of another voter, after which a [`Relay`] ends.
-const RELAY_TIMEOUTS: u32 = 2;
+/// Election timeouts for which the requests to a voter may fail, before a log-only leader stops waiting for that voter.
+///
+/// One failure proves nothing. A voter with a slow disk responds late, and its requests time out until their timeouts have grown.
+const FAILING_TIMEOUTS_MAX: u32 = 20;
 
 /// What is expected of a voter besides its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,19 +54,6 @@ pub(crate) struct DueTransfer {
     since: Time,
     /// The end of the leader's log at that time.
     log_end: u64,
-}
-
-/// A leadership that a log-only voter has got by a transfer, in order to pass it on to another voter.
-///
-/// Suppose that leader A cannot bring voter B up to date, for example because B needs a snapshot and A's state is damaged. A transfers to
-/// the log-only voter, which has the entries that B lacks. But A is the first voter to be ready again. If it got the leadership back at
-/// once, B would never catch up. So A is no successor while another voter gains entries. That ends, because the log does not grow.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Relay<NodeId> {
-    /// The leader that has made the transfer.
-    from: NodeId,
-    /// The start of the leadership, or when another voter last gained entries.
-    progress_at: Time,
 }
 
 impl VoterAttributes {
@@ -171,6 +160,8 @@ impl<L: RaftLeaderId> Replica<L> {
             self.last_successor = Some(to.clone());
             self.last_transfer = Some((now, times.saturating_add(1).min(DOUBLINGS_MAX)));
             self.transfer(now, to);
+            // If this transfer fails, the predecessor may be the only voter that can take over.
+            self.set_predecessor(None);
         }
     }
 
@@ -178,7 +169,10 @@ impl<L: RaftLeaderId> Replica<L> {
     fn successor(&self, now: Time, tried: Option<&L::NodeId>) -> Option<L::NodeId> {
         let (leader, effective) = (self.leading()?, self.effective());
         let own = self.attributes_of(&self.id).rank();
-        let end = self.log.next_index().saturating_sub(self.options.payload_entries_max);
+        // The log of a log-only leader does not grow, so its successor can have all of it. A transfer stops the heartbeats, and another
+        // voter could win an election while the rest crosses a slow link.
+        let lag_max = if self.is_log_only() { 0 } else { self.options.payload_entries_max };
+        let end = self.log.next_index().saturating_sub(lag_max);
         let is_ready = |progress: &Progress<L::Committed>| {
             progress.mode == Mode::Stream
                 && next_index(progress.matched()) >= end
@@ -194,14 +188,13 @@ impl<L: RaftLeaderId> Replica<L> {
             progress.mode == Mode::Snapshot && !self.attributes_of(id).log_only
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
-        // During a relay, the successor must have the whole log. A transfer stops the heartbeats, so the former leader would win an
-        // election while the rest crosses a slow link.
-        let ends_relay = |id, progress: &Progress<L::Committed>| {
-            self.relays_from(now).is_none_or(|from| from != id && progress.matched() == self.log.last())
-        };
-        let voters = leader.peers.iter().filter(|(id, progress)| {
-            effective.is_successor(id) && is_ready(progress) && ends_relay(*id, progress)
+        let successors = || leader.peers.iter().filter(|(id, _)| effective.is_successor(id));
+        let is_predecessor = |id| leader.predecessor.as_ref() == Some(id);
+        let has_alternative = successors().any(|(id, progress)| {
+            !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, progress))
         });
+        let voters = successors()
+            .filter(|(id, progress)| is_ready(progress) && !(is_predecessor(id) && has_alternative));
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
         let better =
@@ -210,30 +203,20 @@ impl<L: RaftLeaderId> Replica<L> {
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }
 
-    /// Begins a [`Relay`] on a log-only voter that has just been elected by a transfer.
-    pub(crate) fn begin_relay(&mut self, now: Time, from: L::NodeId) {
+    /// Whether a peer lacks entries that this log-only leader can still expect to deliver. A request that is in flight may take any time.
+    fn catches_up(&self, now: Time, progress: &Progress<L::Committed>) -> bool {
+        let patience = self.options.election_timeout_max.saturating_mul(FAILING_TIMEOUTS_MAX);
+        progress.matched() < self.log.last()
+            && progress.mode != Mode::Snapshot
+            && progress.failing_since.is_none_or(|since| now < since + patience)
+            && !progress.read_hangs(now, patience)
+    }
+
+    /// Sets the [predecessor](crate::Leader::predecessor) of this leader.
+    pub(crate) fn set_predecessor(&mut self, predecessor: Option<L::NodeId>) {
         if let RoleState::Leader(leader) = &mut self.role {
-            leader.relay = Some(Relay { from, progress_at: now });
+            leader.predecessor = predecessor;
         }
-    }
-
-    /// Extends the [`Relay`], if there is one, because `peer` has gained entries.
-    pub(crate) fn extend_relay(&mut self, now: Time, peer: &L::NodeId) {
-        let is_awaited =
-            self.relays_from(now).is_some_and(|from| from != peer && self.effective().is_successor(peer));
-        if is_awaited
-            && let RoleState::Leader(leader) = &mut self.role
-            && let Some(relay) = &mut leader.relay
-        {
-            relay.progress_at = now;
-        }
-    }
-
-    /// The former leader, for as long as the [`Relay`] lasts.
-    fn relays_from(&self, now: Time) -> Option<&L::NodeId> {
-        let relay = self.leading()?.relay.as_ref()?;
-        let end = relay.progress_at + self.options.election_timeout_max.saturating_mul(RELAY_TIMEOUTS);
-        (now < end).then_some(&relay.from)
     }
 
     // --- Entries that log-only voters keep for others.

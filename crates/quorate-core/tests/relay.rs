@@ -5,7 +5,10 @@ use quorate_sim::core::{Cluster, Std};
 
 use crate::common::with_nodes;
 
-/// Node 2 is down, and lacks 20 entries. Node 1 has just transferred its leadership to the log-only node 3.
+/// The longest election timeout.
+const TIMEOUT_MS: u64 = 300;
+
+/// Node 1 leads, and node 3 is log-only. Node 2 is down, and lacks 20 entries.
 fn cluster() -> Cluster<Std> {
     let options = Options { payload_entries_max: 2, inflight_entries_max: 2, ..Options::default() };
     let mut cluster = with_nodes(3, Cluster::new(options, 1, None));
@@ -16,35 +19,52 @@ fn cluster() -> Cluster<Std> {
     cluster.crash(2, 0, false);
     cluster.propose(1, 20).unwrap();
     cluster.run(200);
+    cluster
+}
 
+/// Node 3 has led for a while, and waits for the disk of node 2.
+fn waiting_cluster() -> Cluster<Std> {
+    let mut cluster = cluster();
+    cluster.restart(2);
+    cluster.node_mut(2).disk_hangs = true;
     cluster.transfer(1, 3);
-    cluster.stabilize();
+    cluster.run(30 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
     cluster
 }
 
 #[test]
-fn the_former_leader_waits_while_a_slow_voter_catches_up() {
-    let mut cluster = cluster();
-    cluster.restart(2);
-    cluster.node_mut(2).disk_hangs = true;
-    // One sync in 100 ms. All of them together take longer than the relay waits for the next one.
-    for _ in 0..9 {
-        cluster.run(100);
-        cluster.node_mut(2).disk_hangs = false;
-        cluster.flush(2, usize::MAX);
-        cluster.node_mut(2).disk_hangs = true;
-        assert_eq!(cluster.leader(), Some(3));
-    }
-
+fn the_predecessor_waits_while_a_slow_voter_catches_up() {
+    let mut cluster = waiting_cluster();
     cluster.node_mut(2).disk_hangs = false;
     cluster.run(100);
     assert_eq!(cluster.leader(), Some(2));
 }
 
 #[test]
-fn the_former_leader_returns_if_no_voter_catches_up() {
-    let mut cluster = cluster();
-    cluster.run(700);
+fn the_predecessor_returns_when_the_requests_to_that_voter_keep_failing() {
+    let mut cluster = waiting_cluster();
+    cluster.crash(2, 0, false);
+    cluster.run(19 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(3));
+    cluster.run(2 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(1));
+}
+
+#[test]
+fn failures_are_forgotten_when_the_voter_gains_entries() {
+    let mut cluster = cluster();
+    cluster.transfer(1, 3);
+    cluster.run(15 * TIMEOUT_MS);
+
+    cluster.restart(2);
+    cluster.node_mut(2).disk_hangs = true;
+    for _ in 0..6 {
+        cluster.run(TIMEOUT_MS);
+        cluster.node_mut(2).disk_hangs = false;
+        cluster.flush(2, usize::MAX);
+        cluster.node_mut(2).disk_hangs = true;
+    }
+    cluster.run(30 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(3));
 }

@@ -158,6 +158,11 @@ impl Eligibility {
         }
     }
 
+    /// The members whose last report to this leader passes `test`. A member that has not answered yet is not among them.
+    pub(crate) fn reporters(&self, test: impl Fn(&HealthConditions) -> bool) -> BTreeSet<NodeId> {
+        self.others.lock().iter().filter(|(_, conditions)| test(conditions)).map(|(id, _)| *id).collect()
+    }
+
     /// Sets whether each preferred voter could win an election. This leader hands over to no other one.
     pub(super) fn set_could_win(&self, verdicts: BTreeMap<NodeId, bool>) {
         *self.could_win.lock() = verdicts;

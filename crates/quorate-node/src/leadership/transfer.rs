@@ -22,7 +22,7 @@ use crate::cluster::health::HealthGrade;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{Changed, Redirect};
 use crate::cluster::peers::Peers;
-use crate::leadership::eligibility::{ASK_INTERVAL_MAX, Eligibility, STALL_TIMEOUTS};
+use crate::leadership::eligibility::{ASK_INTERVAL_MAX, Eligibility};
 use crate::leadership::{Leadership, MemberProgress};
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::NodeConfig;
@@ -57,6 +57,8 @@ impl LeadershipTransfer {
     /// Background task: transfers leadership if this node leads, is unhealthy, and a healthier voter could be elected.
     pub(crate) async fn keep_leader_healthy(&self) {
         let (mut next, mut backoff, mut logged) = (Instant::now(), BACKOFF, self.eligibility.own());
+        // The members whose disks were slow at the last attempt. Such a successor loses the election, so its recovery ends the pause.
+        let mut slow = BTreeSet::new();
         let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
             sleep(interval).await;
@@ -75,7 +77,8 @@ impl LeadershipTransfer {
                 || own.has(HealthCondition::Stopping)
             {
                 (next, backoff) = (Instant::now(), BACKOFF);
-            } else if Instant::now() >= next {
+            } else if Instant::now() >= next || !slow.is_disjoint(&self.eligibility.reporters(is_quick)) {
+                slow = self.eligibility.reporters(|conditions| !is_quick(conditions));
                 next = match self.transfer_to_healthier().await {
                     Some(false) => Instant::now() + backoff.advance(),
                     _ => Instant::now() + ASK_INTERVAL_MAX,
@@ -180,16 +183,18 @@ impl LeadershipTransfer {
     ///
     /// Suppose that the certificate of leader A has expired, and voter B restarts. B refuses new connections with A. A still commits
     /// with the log-only voter over their old connection, so B would stay excluded. The log-only voter reaches B, and as a leader it
-    /// transfers to B once B has caught up. It returns the leadership to A only if B gains no entries.
+    /// transfers to B once B has caught up. It returns the leadership to A only if its requests to B keep failing.
     ///
     /// The same helps if B needs a snapshot, and the state of A is damaged: the log-only voter has kept the entries that B lacks.
     async fn relay(&self, own: &HealthConditions) -> Option<NodeId> {
         let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
         let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
         let is_log_only = |id: &NodeId| self.eligibility.conditions_of(*id).has(HealthCondition::LogOnly);
-        let stalled = self.leadership.stalled(&metrics, STALL_TIMEOUTS);
         let is_excluded = |id: &NodeId| match responding.contains(id) {
-            true => own.has(HealthCondition::StateDamaged) && stalled.contains(id),
+            true => {
+                own.has(HealthCondition::StateDamaged)
+                    && self.local.raft().runtime_config().needs_snapshot(id)
+            }
             false => own.has(HealthCondition::CertificateExpired),
         };
         let absent: BTreeSet<NodeId> =
@@ -263,7 +268,8 @@ impl LeadershipTransfer {
             () = sleep(self.local.timeouts().election_max.saturating_mul(2)) => false,
             _ = self.local.lifecycle().stopping() => false,
         };
-        if !is_taken {
+        // `leadership` does not show a log-only voter that has taken over.
+        if !is_taken && self.local.raft().is_leader() {
             tracing::warn!(reason, "no other voter has taken leadership over");
         }
         is_taken
@@ -309,8 +315,13 @@ impl LeadershipTransfer {
         successors.sort_by_cached_key(|id| {
             let matched = progress.matched.get(id).copied();
             let conditions = self.eligibility.conditions_of(*id);
-            let is_quick = !conditions.has(HealthCondition::SlowVotes);
-            Reverse((conditions.grade(), has_caught_up(id), is_quick, settings.of(*id).priority, matched))
+            Reverse((
+                conditions.grade(),
+                has_caught_up(id),
+                is_quick(&conditions),
+                settings.of(*id).priority,
+                matched,
+            ))
         });
         successors
     }
@@ -331,6 +342,11 @@ impl LeadershipTransfer {
         })
         .await;
     }
+}
+
+/// Whether a member stores its vote quickly enough to win an election.
+fn is_quick(conditions: &HealthConditions) -> bool {
+    !conditions.has(HealthCondition::SlowVotes)
 }
 
 fn log(own: &HealthConditions) {

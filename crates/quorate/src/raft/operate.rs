@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::{Failover, Options, VoterAttributes};
+use quorate_core::{Failover, Mode, Options, VoterAttributes};
 
 use crate::engine::clock::{Timers, random};
 use crate::engine::state::{Engine, EngineState, forward_of};
@@ -241,6 +241,15 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     #[doc(hidden)]
     pub fn keep_all_for_catch_up(&self) {
         self.engine.step(|state, _| state.replica.keep_all_for_catch_up());
+    }
+
+    /// Whether this node leads, and has purged entries that `peer` lacks. For `quorate-node`.
+    #[doc(hidden)]
+    pub fn needs_snapshot(&self, peer: &C::NodeId) -> bool {
+        self.engine.look(|state| {
+            let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());
+            peers.any(|(id, progress)| id == peer && progress.mode() == Mode::Snapshot)
+        })
     }
 
     /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.
