@@ -1,4 +1,4 @@
-//! Measures three nodes with many groups. `NOTES.md` describes the method.
+//! Measures three nodes with many groups. `docs/reference/performance.md` describes the method.
 
 use std::fs;
 use std::process::ExitCode;

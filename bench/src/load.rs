@@ -22,7 +22,7 @@ impl Default for Load {
     }
 }
 
-/// How a library confirms a linearizable read. `NOTES.md` lists the calls and settings.
+/// How a library confirms a linearizable read. `docs/reference/performance.md` lists the calls and settings.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
     Index,

@@ -1,7 +1,7 @@
 //! Measures one subject under one load, and prints a line: `operations N seconds S cpu S`.
 //!
-//! `cargo xtask bench` runs this program for two subjects in turns and compares the lines; `NOTES.md` explains the
-//! result. To measure or profile a single subject:
+//! `cargo xtask bench` runs this program for two subjects in turns and compares the lines. `docs/reference/performance.md` has the method.
+//! To measure or profile a single subject:
 //!
 //! `cargo run --release -- SUBJECT SIZE [--seconds S] [--operations N]`
 //!

@@ -16,7 +16,7 @@ use measure::{Run, Spread};
 /// Compare the speed with that of other libraries
 ///
 /// Runs Quorate and its peers in turns, and prints for each comparison a line `ratio NAME VALUE`: our operations a second divided by
-/// theirs, higher is better. Close other programs first. `bench/NOTES.md` explains the output.
+/// theirs, higher is better. Close other programs first. `docs/reference/performance.md` has the method.
 #[derive(clap::Args)]
 #[command(after_help = help())]
 pub(crate) struct Options {

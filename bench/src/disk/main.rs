@@ -1,5 +1,5 @@
 //! Measures groups with their state in tables. Each of three nodes is a process with default
-//! settings, and has its data in the working directory. `NOTES.md` describes the method.
+//! settings, and has its data in the working directory. `docs/reference/performance.md` describes the method.
 //!
 //! `cargo run --release --no-default-features --features fleet --bin quorate-bench-disk -- size|writes|move GROUPS MIB|SECONDS`
 #![forbid(unsafe_code)]

@@ -1,5 +1,5 @@
 //! Compares the writes of one application on tables, in memory and on hiqlite. Each of three nodes is a process, and has its data in the
-//! working directory. `NOTES.md` describes the method.
+//! working directory. `docs/reference/performance.md` describes the method.
 //!
 //! `cargo run --release --no-default-features --features tables --bin quorate-bench-tables -- ROUNDS SECONDS CLIENTS...`
 #![forbid(unsafe_code)]
