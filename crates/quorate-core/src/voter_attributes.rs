@@ -3,7 +3,7 @@
 //! Votes do not depend on any of this. A **log-only voter** (witness) is a voter whose state machine is empty. It cannot bring a peer
 //! up to date with a snapshot, so it keeps its log entries until all voters with a state hold them. It leads only as a last
 //! resort, rejects proposals and reads, and hands leadership over once another voter has caught up. If it was elected by a transfer, it
-//! returns the leadership to its predecessor only if it cannot bring another voter up to date.
+//! first tries to bring a voter other than its predecessor up to date.
 //!
 //! A **priority** only delays the campaigns of other voters, and makes a leader hand over. If it refused votes, the only node with
 //! the latest log might never win.

@@ -57,7 +57,7 @@ impl LeadershipTransfer {
     /// Background task: transfers leadership if this node leads, is unhealthy, and a healthier voter could be elected.
     pub(crate) async fn keep_leader_healthy(&self) {
         let (mut next, mut backoff, mut logged) = (Instant::now(), BACKOFF, self.eligibility.own());
-        // The members whose disks were slow at the last attempt. Such a successor loses the election, so its recovery ends the pause.
+        // The members whose disks were slow at the last attempt. A slow successor loses the election, so a recovery ends the pause.
         let mut slow = BTreeSet::new();
         let interval = Host::default().paced(CHECK_INTERVAL);
         loop {
@@ -175,7 +175,8 @@ impl LeadershipTransfer {
         }
         let relay = self.relay(&own).await?;
         self.transfer_among(&own.to_string(), |id, _| id == relay).await?;
-        // No healthier voter leads yet. If leadership returns to this node, the next attempt must wait.
+        // The attempt lasts until a voter with a state leads. If that is this node again, it must serve for a whole pause.
+        self.leadership.until(|_| true).await;
         Some(false)
     }
 
@@ -183,9 +184,10 @@ impl LeadershipTransfer {
     ///
     /// Suppose that the certificate of leader A has expired, and voter B restarts. B refuses new connections with A. A still commits
     /// with the log-only voter over their old connection, so B would stay excluded. The log-only voter reaches B, and as a leader it
-    /// transfers to B once B has caught up. It returns the leadership to A only if its requests to B keep failing.
+    /// transfers to B once B has caught up.
     ///
-    /// The same helps if B needs a snapshot, and the state of A is damaged: the log-only voter has kept the entries that B lacks.
+    /// The same helps if B needs a snapshot, and the state of A is damaged: the log-only voter has kept the entries that B lacks. If B
+    /// cannot catch up, the log-only voter returns the leadership to A, unless it refuses the certificate of A.
     async fn relay(&self, own: &HealthConditions) -> Option<NodeId> {
         let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
         let (members, responding) = (&metrics.membership_config, self.responding(&metrics, &BTreeSet::new()));
