@@ -71,6 +71,10 @@ impl LeadershipTransfer {
             if own.grade() > HealthGrade::Unable {
                 self.succeed_removed_leader().await;
             }
+            // The pause is for serving, so it does not elapse without a known leader. A relay that fails takes longer than the first pauses.
+            if self.leadership.watch().borrow().is_none() {
+                next += interval;
+            }
             // The library decides for a log-only leader, and a node that stops transfers in `prepare_stop`.
             if own.grade() == HealthGrade::Healthy
                 || own.has(HealthCondition::LogOnly)
@@ -175,8 +179,7 @@ impl LeadershipTransfer {
         }
         let relay = self.relay(&own).await?;
         self.transfer_among(&own.to_string(), |id, _| id == relay).await?;
-        // The attempt lasts until a voter with a state leads. If that is this node again, it must serve for a whole pause.
-        self.leadership.until(|_| true).await;
+        // No healthier voter leads yet. If leadership returns to this node, the next attempt must wait.
         Some(false)
     }
 
