@@ -33,8 +33,9 @@ const DOUBLINGS_MAX: u32 = 6;
 
 /// Election timeouts for which the requests to a voter may fail, before a log-only leader stops waiting for that voter.
 ///
-/// One failure proves nothing. A voter with a slow disk responds late, and its requests time out until their timeouts have grown.
-const FAILING_TIMEOUTS_MAX: u32 = 20;
+/// One failure proves nothing. A voter with a slow disk responds late, and its requests time out until their timeouts have grown. Its
+/// first acknowledgement takes about four syncs. But the cluster serves nothing during this wait, also if the voter is down.
+const FAILING_TIMEOUTS_MAX: u32 = 10;
 
 /// What is expected of a voter besides its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

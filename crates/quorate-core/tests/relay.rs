@@ -45,7 +45,7 @@ fn the_predecessor_waits_while_a_slow_voter_catches_up() {
 fn the_predecessor_returns_when_the_requests_to_that_voter_keep_failing() {
     let mut cluster = waiting_cluster();
     cluster.crash(2, 0, false);
-    cluster.run(19 * TIMEOUT_MS);
+    cluster.run(9 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
     cluster.run(2 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(1));
@@ -55,7 +55,7 @@ fn the_predecessor_returns_when_the_requests_to_that_voter_keep_failing() {
 fn failures_are_forgotten_when_the_voter_gains_entries() {
     let mut cluster = cluster();
     cluster.transfer(1, 3);
-    cluster.run(15 * TIMEOUT_MS);
+    cluster.run(3 * TIMEOUT_MS);
 
     cluster.restart(2);
     cluster.node_mut(2).disk_hangs = true;
