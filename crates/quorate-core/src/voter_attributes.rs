@@ -14,6 +14,7 @@ use core::time::Duration;
 
 use crate::failover::Failover;
 use crate::ids::RaftLeaderId;
+use crate::leader::Leader;
 use crate::log::next_index;
 use crate::membership::Membership;
 use crate::message::PurgeWatermark;
@@ -31,11 +32,10 @@ const LEADS_MIN: u32 = 4;
 /// Maximum number of times that this period doubles.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// Election timeouts for which the requests to a voter may fail, before a log-only leader stops waiting for that voter.
+/// Election timeouts for which a log-only leader waits for a voter that gains no entry. The cluster serves nothing during this wait.
 ///
-/// One failure proves nothing. A voter with a slow disk responds late, and its requests time out until their timeouts have grown. Its
-/// first acknowledgement takes about four syncs. But the cluster serves nothing during this wait, also if the voter is down.
-const FAILING_TIMEOUTS_MAX: u32 = 10;
+/// One failed request proves nothing. A voter's first acknowledgement takes about four syncs, so requests to a slow disk time out.
+const CATCH_UP_TIMEOUTS: u32 = 20;
 
 /// What is expected of a voter besides its vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -192,7 +192,7 @@ impl<L: RaftLeaderId> Replica<L> {
         let successors = || leader.peers.iter().filter(|(id, _)| effective.is_successor(id));
         let is_predecessor = |id| leader.predecessor.as_ref() == Some(id);
         let has_alternative = successors().any(|(id, progress)| {
-            !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, progress))
+            !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, leader, progress))
         });
         let voters = successors()
             .filter(|(id, progress)| is_ready(progress) && !(is_predecessor(id) && has_alternative));
@@ -204,13 +204,13 @@ impl<L: RaftLeaderId> Replica<L> {
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }
 
-    /// Whether a peer lacks entries that this log-only leader can still expect to deliver. A request that is in flight may take any time.
-    fn catches_up(&self, now: Time, progress: &Progress<L::Committed>) -> bool {
-        let patience = self.options.election_timeout_max.saturating_mul(FAILING_TIMEOUTS_MAX);
-        progress.matched() < self.log.last()
-            && progress.mode != Mode::Snapshot
-            && progress.failing_since.is_none_or(|since| now < since + patience)
-            && !progress.read_hangs(now, patience)
+    /// Whether a peer lacks entries that this log-only leader can still expect to deliver.
+    fn catches_up(&self, now: Time, leader: &Leader<L>, progress: &Progress<L::Committed>) -> bool {
+        let patience = self.options.election_timeout_max.saturating_mul(CATCH_UP_TIMEOUTS);
+        let has_gained = now < progress.gained_at.max(leader.since) + patience;
+        // A request may take any time on a slow link. The caller reports it as lost if it does not move.
+        let is_expected = has_gained || progress.awaits_first_try();
+        progress.matched() < self.log.last() && progress.mode != Mode::Snapshot && is_expected
     }
 
     /// Sets the [predecessor](crate::Leader::predecessor) of this leader.

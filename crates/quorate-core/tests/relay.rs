@@ -42,12 +42,30 @@ fn the_predecessor_waits_while_a_slow_voter_catches_up() {
 }
 
 #[test]
-fn the_predecessor_returns_when_the_requests_to_that_voter_keep_failing() {
+fn the_predecessor_returns_when_the_request_to_that_voter_is_lost() {
     let mut cluster = waiting_cluster();
     cluster.crash(2, 0, false);
-    cluster.run(9 * TIMEOUT_MS);
+    cluster.run(TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(1));
+}
+
+#[test]
+fn the_predecessor_returns_after_twenty_timeouts_if_that_voter_is_down() {
+    let mut cluster = cluster();
+    cluster.transfer(1, 3);
+    cluster.run(19 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
     cluster.run(2 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(1));
+}
+
+#[test]
+fn the_predecessor_returns_if_the_caller_sends_nothing_to_that_voter() {
+    let mut cluster = cluster();
+    cluster.node_mut(3).backoff.insert(2, u64::MAX);
+    cluster.restart(2);
+    cluster.transfer(1, 3);
+    cluster.run(21 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(1));
 }
 

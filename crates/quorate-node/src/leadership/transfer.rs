@@ -71,7 +71,7 @@ impl LeadershipTransfer {
             if own.grade() > HealthGrade::Unable {
                 self.succeed_removed_leader().await;
             }
-            // The pause is for serving, so it does not elapse without a known leader. A relay that fails takes longer than the first pause.
+            // The pause is for serving, so it does not elapse without a known leader. A relay that fails takes longer than the first pauses.
             if self.leadership.watch().borrow().is_none() {
                 next += interval;
             }
