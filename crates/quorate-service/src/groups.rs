@@ -202,14 +202,15 @@ fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
             nodes: Vec::new(),
             text: problem.to_string(),
             is_consequence: is_consequence(replica, survey, &faulty),
-            is_usual_in_move: replica.is_moving && is_usual_in_move(problem),
+            is_usual_in_move: true,
         });
+        group.is_usual_in_move &= is_usual_in_move(replica, node);
         group.nodes.push(node);
     }
 
     // A dead node makes so many groups unhealthy that no other fault would be among the first ones.
     let mut groups = Vec::from_iter(unseen.chain(reported.into_values()));
-    groups.sort_by_key(|group| group.is_consequence);
+    groups.sort_by_key(|group| (group.is_consequence, group.is_usual_in_move));
     groups
 }
 
@@ -226,9 +227,12 @@ fn is_consequence(replica: &GroupStatus, survey: &FleetSurvey, faulty: &BTreeSet
     }
 }
 
-fn is_usual_in_move(problem: &HealthProblem) -> bool {
-    matches!(
-        problem,
-        HealthProblem::NoLeader | HealthProblem::ApplyLags { .. } | HealthProblem::MemberAway { .. }
-    )
+/// `node` holds the replica.
+fn is_usual_in_move(replica: &GroupStatus, node: NodeId) -> bool {
+    match replica.illness {
+        // A new replica votes only after it has caught up. If a voter has no leader, the move is not the cause.
+        Some(HealthProblem::NoLeader) => replica.is_moving && !replica.voters.contains(&node),
+        Some(HealthProblem::ApplyLags { .. } | HealthProblem::MemberAway { .. }) => replica.is_moving,
+        _ => false,
+    }
 }

@@ -309,7 +309,7 @@ fn other_groups(reply: &GroupsReply, has_lasted: bool) -> Vec<Problem> {
         Some(format!("{groups}{place}: {}", same.first()?.text))
     };
     let mut texts = Vec::from_iter(by_text.iter().take(GROUP_MESSAGES_MAX).filter_map(message));
-    let is_cut = reply.has_more && reply.ill.last().is_some_and(|last| is_shown(&last));
+    let is_cut = reply.has_more && !by_text.is_empty();
     if by_text.len() > GROUP_MESSAGES_MAX || is_cut {
         texts.push("Further groups are unhealthy; `status --json` lists up to a hundred.".to_owned());
     }

@@ -206,6 +206,15 @@ fn a_move_is_a_fault_only_once_it_raises_an_alarm() {
 }
 
 #[test]
+fn a_move_does_not_excuse_a_voter_without_a_leader() {
+    let replica = |voters: &[NodeId]| json!({ "ill": [{ "id": 7, "is_moving": true, "voters": voters, "illness": "no_leader" }] });
+    let survey = json!({ "absent": { "nodes": [2] }, "nodes": { "1": replica(&[]), "3": replica(&[3, 6]) } });
+    let [_, lost] =
+        Cluster::new().without(2).alarm(1, "ill_groups", ILL).survey(survey).problems().try_into().unwrap();
+    assert!(lost.starts_with("!Group 7 on nodes 1 and 3: no leader"), "{lost}");
+}
+
+#[test]
 fn an_upgrade_is_no_fault_and_names_the_program_of_each_node() {
     let mail = |version: &str, build: &str| json!({ "name": "mail", "version": version, "build": build });
     let mixed = "the members run different versions; complete the upgrade";

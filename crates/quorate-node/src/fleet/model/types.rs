@@ -215,7 +215,7 @@ pub struct FleetStatus {
     pub resting: usize,
     /// Unhealthy replicas: those with a [`HealthProblem`].
     pub ill_count: usize,
-    /// Up to 100 of them, worst first. Those that only lack a leader or a member are the first to be left out.
+    /// Up to 100 of them, worst first. If there are more, the different causes share these places evenly.
     pub ill: Vec<GroupStatus>,
     /// Up to 100 groups whose entries keep old files of the shared log.
     pub pinning: Vec<GroupId>,

@@ -19,6 +19,7 @@ mod reconcile;
 mod sizes;
 mod status;
 pub(crate) mod superseded;
+mod unhealthy;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::FleetDriver;
+use super::{FleetDriver, unhealthy};
 use crate::cluster::fleet_hooks::GroupTotals;
 use crate::fleet::model::catalog;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::reports::{BalanceReport, SpaceReport};
-use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupLoad, GroupStatus, HealthProblem};
+use crate::fleet::model::types::{Counters, FleetStatus, GroupId, GroupLoad, GroupStatus};
 
 /// Maximum groups that a status names, in each of its lists.
 const NAMED_MAX: usize = 100;
@@ -25,12 +25,13 @@ impl FleetDriver {
         self.count_load(&mut status);
 
         let mut lagging = Vec::new();
-        let mut unhealthy: Vec<_> =
-            self.absent.iter().map(|(key, absent)| (absent.problem.clone(), *key)).collect();
+        let mut unhealthy = Vec::from_iter(self.absent.keys().filter_map(|key| self.absent_status(*key)));
         for (key, replica) in &mut self.replicas {
-            let problem =
-                replica.step(&mut self.context, |replica, context| replica.count(context, &mut status));
-            unhealthy.extend(problem.map(|problem| (problem, *key)));
+            replica.step(&mut self.context, |replica, context| {
+                if replica.count(context, &mut status).is_some() {
+                    unhealthy.push(replica.status(context));
+                }
+            });
             lagging.extend(replica.lag_positions().map(|position| (*key, position)));
         }
 
@@ -42,8 +43,6 @@ impl FleetDriver {
 
         self.publish_totals(&status);
 
-        let ill_count = unhealthy.len();
-        keep_named(&mut unhealthy);
         let log = self.context.setup.log.clone();
         let group_of = |key: Key| {
             let running = self.replicas.get(&key).map(|replica| replica.group);
@@ -62,8 +61,8 @@ impl FleetDriver {
             catalog_version: catalog::VERSION,
             replicas: self.replicas.len() + self.absent.len(),
             pinning: log.pinning().into_iter().filter_map(group_of).take(NAMED_MAX).collect(),
-            ill_count,
-            ill: unhealthy.iter().filter_map(|(_, key)| self.group_status(*key)).collect(),
+            ill_count: unhealthy.len(),
+            ill: unhealthy::select(unhealthy, NAMED_MAX),
             log_bytes: log.bytes(),
             key_bytes: usage.key_bytes,
             session_bytes: usage.session_bytes,
@@ -134,30 +133,20 @@ impl FleetDriver {
     }
 
     pub(super) fn group_status(&mut self, key: Key) -> Option<GroupStatus> {
-        self.step(key, |replica, context| replica.status(context)).or_else(|| {
-            let absent = self.absent.get(&key)?;
-            Some(GroupStatus {
-                id: absent.group,
-                generation: absent.generation,
-                log_bytes: self.context.setup.log.bytes_of(key),
-                snapshot_bytes: absent.snapshot_bytes,
-                illness: Some(absent.problem.clone()),
-                ..GroupStatus::default()
-            })
+        self.step(key, |replica, context| replica.status(context)).or_else(|| self.absent_status(key))
+    }
+
+    fn absent_status(&self, key: Key) -> Option<GroupStatus> {
+        let absent = self.absent.get(&key)?;
+        Some(GroupStatus {
+            id: absent.group,
+            generation: absent.generation,
+            log_bytes: self.context.setup.log.bytes_of(key),
+            snapshot_bytes: absent.snapshot_bytes,
+            illness: Some(absent.problem.clone()),
+            ..GroupStatus::default()
         })
     }
-}
-
-/// Keeps the unhealthy replicas that a status names, worst first.
-///
-/// A dead node takes the leader or a member from thousands of groups. Those give way, or they would hide each milder problem.
-fn keep_named(unhealthy: &mut Vec<(HealthProblem, Key)>) {
-    unhealthy.sort_unstable();
-    unhealthy.sort_by_key(|(problem, _)| {
-        matches!(problem, HealthProblem::NoLeader | HealthProblem::MemberAway { .. })
-    });
-    unhealthy.truncate(NAMED_MAX);
-    unhealthy.sort_unstable();
 }
 
 /// Adds a group to a list of those with the greatest values, in descending order. A value of 0 is left out.
@@ -166,18 +155,5 @@ fn keep_greatest(greatest: &mut Vec<GroupLoad>, group: GroupLoad, value: fn(&Gro
     if place < GREATEST_MAX && value(&group) > 0 {
         greatest.insert(place, group);
         greatest.truncate(GREATEST_MAX);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn groups_without_a_leader_hide_no_milder_problem() {
-        let mut unhealthy = Vec::from_iter((1..=200).map(|key| (HealthProblem::NoLeader, key)));
-        unhealthy.push((HealthProblem::OverQuota, 201));
-        keep_named(&mut unhealthy);
-        assert_eq!((unhealthy.len(), unhealthy.last()), (NAMED_MAX, Some(&(HealthProblem::OverQuota, 201))));
     }
 }
