@@ -389,6 +389,10 @@ impl World {
         while self.backend.now() < end && !self.serving().is_empty() {
             self.ensure_not_interrupted()?;
             let Some(report) = self.report(number)? else { break };
+            // After a power failure of the leader, any voter may win the election.
+            if self.restore_power()? {
+                return Ok(());
+            }
             if report.leads() && has_followed {
                 fail!(HandsOver, "machine {number} is not fit, and got the leadership back");
             }

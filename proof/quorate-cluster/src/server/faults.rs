@@ -142,6 +142,18 @@ impl World {
         self.start(number, &flags)
     }
 
+    /// Restarts each node whose power has failed since the last look. Returns whether there was one.
+    pub(crate) fn restore_power(&mut self) -> Result<bool, Trouble> {
+        let mut has_any_failed = false;
+        for number in self.numbers() {
+            if self.has_power_failed(number) {
+                self.power_on(number)?;
+                has_any_failed = true;
+            }
+        }
+        Ok(has_any_failed)
+    }
+
     /// An operator is about to change the directory of a machine that is down: the disk works and has space, and everything on it is
     /// durable.
     pub(crate) fn open_up(&mut self, number: u8) -> Result<(), Trouble> {
