@@ -389,7 +389,7 @@ impl World {
         while self.backend.now() < end && !self.serving().is_empty() {
             self.ensure_not_interrupted()?;
             let Some(report) = self.report(number)? else { break };
-            // After a power failure of the leader, any voter may win the election.
+            // A power failure may have cost the leader its place. Then any voter may win the election.
             if self.restore_power()? {
                 return Ok(());
             }
