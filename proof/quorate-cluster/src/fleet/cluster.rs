@@ -318,8 +318,8 @@ impl<'a> Cluster<'a> {
             let snapshots = files.iter().filter(|file| file.name().ends_with(".snap"));
             snapshots.filter_map(|file| Some(fs::metadata(&file.path).ok()?.len)).sum()
         });
-        // In small segments, records take about two thirds of the files.
-        2 * self.log_bytes() + 3 * snapshot_bytes
+        // Records may take only half of the files: a segment of 16 KiB has a header of 4 KiB, and holds two commands of `burst`.
+        2 * (self.log_bytes() + 2 * snapshot_bytes)
     }
 
     pub(crate) fn machine(&self, id: Machine) -> SimulatedMachine {
