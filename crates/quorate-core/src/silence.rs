@@ -13,18 +13,17 @@
 use crate::ids::RaftLeaderId;
 use crate::options::Time;
 use crate::replica::{Replica, RoleState};
+use crate::voter_attributes::LOG_ONLY_DELAY_TIMEOUTS;
 
-/// Election timeouts for which a leader is silent after the lease of its followers has ended. A voter waits for up to two before it
-/// campaigns, if others are preferred. The third is for the election, and for clocks that drift.
-const SILENT_TIMEOUTS: u32 = 3;
+/// Election timeouts for which a leader is silent after the lease of its followers has ended. A voter waits for up to one, and then for
+/// its campaign delay. The voter with the longest delay may be the only one that can win. One more is for the election, and for clocks
+/// that drift.
+const SILENT_TIMEOUTS: u32 = 1 + LOG_ONLY_DELAY_TIMEOUTS + 1;
 
 impl<L: RaftLeaderId> Replica<L> {
     /// Decides whether this leader sends nothing for now, because it has lost its quorum.
     pub(crate) fn fall_silent_if_lost(&mut self, now: Time) {
         let (lost, options) = (self.quorum_lost_at(now), &self.options);
-        // A voter that campaigns as a last resort waits for up to three timeouts, and may be the only one that can win.
-        let timeouts =
-            SILENT_TIMEOUTS.saturating_add((lost.is_some() && self.effective().has_last_resort()).into());
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(interval) = options.quorum_loss_probe_interval {
             let phase = lost.and_then(|lost| now.since(lost).as_nanos().checked_div(interval.as_nanos()));
@@ -37,7 +36,8 @@ impl<L: RaftLeaderId> Replica<L> {
         leader.probing_since = is_lost.then(|| leader.probing_since.unwrap_or(now));
         // It sends first, so that a short loss or a pause of its own costs no election.
         let sending = options.lease.saturating_add(options.election_timeout_max);
-        let silent = options.lease.saturating_add(options.election_timeout_max.saturating_mul(timeouts));
+        let silent =
+            options.lease.saturating_add(options.election_timeout_max.saturating_mul(SILENT_TIMEOUTS));
         let period = sending.saturating_add(silent).as_nanos();
         let at = leader.probing_since.and_then(|since| now.since(since).as_nanos().checked_rem(period));
         leader.quiet = at.is_some_and(|at| at >= sending.as_nanos());

@@ -23,8 +23,8 @@ use crate::progress::{Mode, Progress};
 use crate::quorum::Quorum;
 use crate::replica::{Replica, RoleState};
 
-/// Additional election timeouts for which a log-only voter waits before it campaigns.
-const LOG_ONLY_DELAY_TIMEOUTS: u32 = 2;
+/// Additional election timeouts for which a log-only voter waits before it campaigns. No voter has a longer delay.
+pub(crate) const LOG_ONLY_DELAY_TIMEOUTS: u32 = 2;
 
 /// Election timeouts for which a leader leads before it hands over to a preferred voter.
 const LEADS_MIN: u32 = 4;

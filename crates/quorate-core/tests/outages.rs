@@ -171,10 +171,32 @@ fn a_silent_leader_sends_again_when_a_voter_is_back() {
     cluster.run(200);
     assert!(is_quiet(&cluster));
     cluster.restart(2);
-    // The silence would last for another 1,100 ms. 2 asks for pre-votes within 600 ms.
+    // The silence would last for another 1,400 ms. 2 asks for pre-votes within 600 ms.
     cluster.run(700);
     assert!(cluster.oracle.committed_log.has(&last));
     assert_eq!(*cluster.node(1).replica.vote(), vote);
+}
+
+/// The log-only voter may be the only one that can win, and its clock may be slower than the leader's.
+#[test]
+fn a_silent_leader_leaves_a_log_only_voter_time_for_an_election() {
+    let timeout = Options::default().election_timeout_max;
+    let mut cluster = founded(Options::default(), 3, 0);
+    cluster.set_attributes(2, LOG_ONLY);
+    cluster.run(100);
+    let voter = &cluster.node(2).replica;
+    let wait = voter.deadline().unwrap().since(voter.leader_heard().unwrap());
+
+    cluster.crash(2, 0, true);
+    cluster.crash(3, 0, true);
+    let step_ms = 5;
+    let steps = (0..1000).map(|_| {
+        cluster.run(step_ms);
+        cluster.node(1).replica.leading().unwrap().is_quiet()
+    });
+    let silent_steps = steps.skip_while(|is_quiet| !is_quiet).take_while(|is_quiet| *is_quiet);
+    let silence: Duration = silent_steps.map(|_| Duration::from_millis(step_ms)).sum();
+    assert!(silence >= wait + timeout, "silent for {silence:?}, but the voter waits for {wait:?}");
 }
 
 /// 1 reaches only 2, and campaigns in vain. 3 needs 2 as its leader, because its own log is shorter.
