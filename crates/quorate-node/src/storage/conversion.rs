@@ -4,7 +4,7 @@
 //! error or a crash, the former program starts as before.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate::sessions::Sessions;
@@ -75,15 +75,16 @@ impl Conversion {
         data_dir: &Path,
         lifecycle: &Lifecycle,
     ) -> Result<(), StartError> {
+        let data_dir = data_dir.to_owned();
         if let Some(damage) = self.state.damage() {
             return Err(failed(damage.cause().unwrap_or_default()));
         }
         let Some(last) = self.last_index.filter(|last| self.state.applied() < Some(*last)) else {
-            return self.finish().await.map_err(|error| unwritten(data_dir, &error));
+            return self.finish(data_dir).await;
         };
         lifecycle.spawn(async move {
             self.state.wait_applied_index(last).await;
-            if let Err(error) = self.finish().await {
+            if let Err(error) = self.finish(data_dir).await {
                 tracing::warn!(%error, "cannot finish the move of the state to disk; the next start does");
             }
         });
@@ -91,13 +92,15 @@ impl Conversion {
     }
 
     /// Makes the store the state of the directory, and removes the snapshots.
-    async fn finish(self) -> io::Result<()> {
+    async fn finish(self, data_dir: PathBuf) -> Result<(), StartError> {
         let finish = move || {
-            self.state.backing.sync(&self.state.position())?;
-            self.identity.mark_parts()?;
-            self.snapshots.clear()
+            // The folder of the states may be on another disk, so an error must name it.
+            let synced = self.state.backing.sync(&self.state.position());
+            synced.map_err(|error| unwritten(&data_dir.join(STATE), &error))?;
+            let cleared = self.identity.mark_parts().and_then(|()| self.snapshots.clear());
+            cleared.map_err(|error| unwritten(&data_dir, &error))
         };
-        Host::default().blocking(finish).await?
+        Host::default().blocking(finish).await.map_err(|error| unusable(&error))?
     }
 }
 
