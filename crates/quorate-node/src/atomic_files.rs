@@ -116,14 +116,25 @@ pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result
 /// Each start rewrites the identity. If that needed a new block, a node with a full disk could not start, and so could not apply the
 /// commands that free space. The spare file also serves as a copy if the first one is damaged.
 pub(crate) fn replace_file_in_place(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    overwrite(&new, content)?;
-    fs::rename(&new, dir.join(name))?;
-    sync(dir)?;
-    if let Err(error) = overwrite(&new, content) {
-        tracing::warn!(file = %new.display(), %error, "cannot reserve space for the next change of this file");
+    replace_from_spare(dir, name, content)?;
+    let spare = spare_file(dir, name);
+    if let Err(error) = overwrite(&spare, content) {
+        tracing::warn!(file = %spare.display(), %error, "cannot reserve space for the next change of this file");
     }
     Ok(())
+}
+
+/// As [`replace_file`], in the space of the [`spare_file`] if that exists. Leaves no spare file.
+pub(crate) fn replace_from_spare(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let spare = spare_file(dir, name);
+    overwrite(&spare, content)?;
+    fs::rename(&spare, dir.join(name))?;
+    sync(dir)
+}
+
+/// The file that reserves space for the next content of the file `name`.
+pub(crate) fn spare_file(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.new"))
 }
 
 /// Begins the last line of a text with a checksum.

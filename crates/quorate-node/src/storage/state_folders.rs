@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::error::StartError;
-use crate::atomic_files::{create_private_dir, remove_all, remove_file, replace_file, sync};
+use crate::atomic_files::{
+    create_private_dir, overwrite, remove_all, remove_file, replace_from_spare, spare_file, sync,
+};
 use crate::state::records::raft_metadata::decode_row;
 use crate::state::records::raft_types::AppliedPosition;
 use crate::state::replicated::stores::StoreFolders;
@@ -87,8 +89,7 @@ impl StateFolders {
     fn mark_as(&self, folder: &Path, ending: &str, marker: &[u8]) -> io::Result<()> {
         sync_folders(folder)?;
         sync(&self.dir)?;
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
-        replace_file(&self.dir, &format!("{name}{ending}"), marker)
+        replace_from_spare(&self.dir, &marker_name(folder, ending), marker)
     }
 
     fn newest_number(&self) -> io::Result<Option<u64>> {
@@ -154,14 +155,18 @@ impl StoreFolders for StateFolders {
         self.mark_as(folder, WHOLE, marker)
     }
 
+    fn reserve_mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
+        overwrite(&spare_file(&self.dir, &marker_name(folder, WHOLE)), marker)
+    }
+
     fn remove(&self, folder: &Path) -> io::Result<()> {
         // Destructors call this, and a simulated node may be dropped outside of its process.
         self.host.ensure_current()?;
         // Without its marker, the next start removes what is left.
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
         for ending in [WHOLE, RECOVERED] {
-            remove_file(&self.dir.join(format!("{name}{ending}")))?;
+            remove_file(&self.dir.join(marker_name(folder, ending)))?;
         }
+        remove_file(&spare_file(&self.dir, &marker_name(folder, WHOLE)))?;
         remove_all(folder)
     }
 
@@ -173,6 +178,10 @@ impl StoreFolders for StateFolders {
         };
         fs::list(folder).into_iter().flatten().map(size).fold(0, u64::saturating_add)
     }
+}
+
+fn marker_name(folder: &Path, ending: &str) -> String {
+    format!("{}{ending}", folder.file_name().unwrap_or_default().to_string_lossy())
 }
 
 /// The number of a state in the name of its folder or of its marker.
@@ -214,6 +223,22 @@ pub(crate) fn refuse(data_dir: &Path) -> Result<(), StartError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_group::{dir, run};
+
+    #[test]
+    fn a_reserved_marker_is_written_on_a_full_disk() {
+        run(async |machine| {
+            let folders = StateFolders::of(&dir(1));
+            let [reserved, other] = [(); 2].map(|()| folders.create().unwrap());
+            folders.reserve_mark(&reserved, b"marker").unwrap();
+            assert!(!exists(&dir(1)).unwrap());
+
+            machine.disk(dir(1)).set_capacity(Some(0));
+            assert_eq!(folders.mark(&other, b"marker").unwrap_err().kind(), io::ErrorKind::StorageFull);
+            folders.mark(&reserved, b"marker").unwrap();
+            assert_eq!(folders.newest().unwrap(), Some(reserved));
+        });
+    }
 
     #[test]
     fn the_newest_whole_state_counts_and_the_others_are_removed() {
@@ -222,6 +247,7 @@ mod tests {
         assert_eq!(folders.newest().unwrap(), None);
         let [first, second, unfinished] = [(); 3].map(|()| folders.create().unwrap());
         fs::write(unfinished.join("file"), "text").unwrap();
+        folders.reserve_mark(&unfinished, b"").unwrap();
         assert!(!exists(dir.path()).unwrap());
         folders.mark(&first, b"").unwrap();
         folders.mark(&second, b"").unwrap();

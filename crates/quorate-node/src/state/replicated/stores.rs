@@ -55,6 +55,15 @@ pub trait StoreFolders: Send + Sync + 'static {
     /// Errors of the disk.
     fn mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()>;
 
+    /// Reserves the space for a later [`mark`](Self::mark) with this `marker`.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the disk.
+    fn reserve_mark(&self, _folder: &Path, _marker: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Removes a folder and its mark.
     ///
     /// # Errors
@@ -196,6 +205,12 @@ impl<C: NodeTypes> Prepared<C> {
     /// The log position of the state.
     pub(crate) fn position(&self) -> &AppliedPosition<C> {
         &self.metadata.position
+    }
+
+    /// Reserves the space that [`keep`](Self::keep) needs. Blocks.
+    pub(crate) fn reserve_marker(&self) -> io::Result<()> {
+        let marker = marker_of(self.metadata.rows.owner(), &self.metadata.position)?;
+        self.opened.folder.folders.reserve_mark(&self.opened.folder.path, &marker)
     }
 
     /// Marks the state as complete. From now on, a start uses it. Blocks.

@@ -253,6 +253,8 @@ impl DiskState {
     ) -> io::Result<SnapshotFile<C, D>> {
         let received = DurableSnapshot::<C, D>::unnamed(file)?;
         let store = self.store.read(&mut received.read())?;
+        // A lack of space here only fails the transfer. After the library has accepted the snapshot, it would stop the node.
+        store.reserve_marker()?;
         Ok(SnapshotFile::Prepared(Box::new(store)))
     }
 
