@@ -40,6 +40,8 @@ pub(crate) enum HealthCondition {
     MemoryFull,
     /// It would lose the election after a transfer. It leads well enough once it is elected, so it need not give leadership away.
     SlowVotes,
+    /// As the leader, it had a quorum only with full voters, and it still reaches too few others.
+    CutOffFromSpace,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -88,6 +90,7 @@ impl HealthConditions {
             | HealthCondition::ReplayMismatch
             | HealthCondition::BrokenLink
             | HealthCondition::CannotWin
+            | HealthCondition::CutOffFromSpace
             | HealthCondition::Other => HealthGrade::Impaired,
             HealthCondition::MemoryFull | HealthCondition::SlowVotes => HealthGrade::Healthy,
         };
@@ -134,6 +137,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",
             HealthCondition::BrokenLink => "its link with the leader is broken",
             HealthCondition::CannotWin => "it reaches too few voters",
+            HealthCondition::CutOffFromSpace => "it reaches too few voters with disk space",
             HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))

@@ -158,7 +158,7 @@ impl GroupReplica {
     ///
     /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
     /// ordered would count, and the joint configuration could wait for it permanently.
-    fn is_ready(&self, context: &DriverContext, replica_id: ReplicaId) -> bool {
+    pub(super) fn is_ready(&self, context: &DriverContext, replica_id: ReplicaId) -> bool {
         if replica_id == self.replica_id() {
             return true;
         }

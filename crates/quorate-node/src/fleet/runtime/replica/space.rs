@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use quorate_core::log::next_index;
+use quorate_core::quorum::Quorum;
 
 use super::GroupReplica;
 use crate::api::member::NodeId;
@@ -17,14 +18,16 @@ use crate::fleet::runtime::reclaim::StoredReplica;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::quorums::lacks_space;
 
-/// Election timeouts between two leadership transfers of a leader whose disk is full.
+/// Election timeouts between two leadership transfers for lack of space.
 const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
 
 impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
-    pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
-        if self.quorum_lacks_space(context) || self.voter_lacks_memory(context) {
+    pub(super) fn space_refusal(&mut self, context: &mut DriverContext) -> Option<CallOutcome> {
+        if self.voter_lacks_memory(context) {
             Some(CallOutcome::NoSpace)
+        } else if self.quorum_lacks_space(context) {
+            Some(self.transfer_if_cut_off(context))
         } else {
             (!self.has_space(context)).then(|| self.transfer_for_space(context))
         }
@@ -127,6 +130,27 @@ impl GroupReplica {
             let (_, progress) = leader.peers().find(|(peer, _)| *peer == replica_id)?;
             self.is_recent(context.now, progress.acked_time()).then(|| !is_full(replica_id))
         })
+    }
+
+    /// For a quorum without space: transfers the leadership if the unreachable voters would complete a quorum with space. Another voter
+    /// may reach them. This node then declines transfers, so each voter tries at most once, even a preferred one.
+    fn transfer_if_cut_off(&mut self, context: &mut DriverContext) -> CallOutcome {
+        let (membership, links) = (&self.core.effective_membership().membership, &context.links);
+        let others = membership.voters().into_iter().filter(|voter| voter != self.core.id());
+        let (unreachable, reachable): (Vec<_>, Vec<_>) =
+            others.partition(|voter| links.is_unreachable(voter.node));
+        let is_full = |voter: &ReplicaId| links.health(voter.node).is_full;
+
+        let is_cut_off = !membership
+            .is_quorum(Quorum::Write, |voter| !is_full(voter) && !unreachable.contains(voter))
+            && membership.is_quorum(Quorum::Write, |voter| !is_full(voter));
+        let has_successor =
+            reachable.iter().any(|voter| links.can_lead(voter.node) && self.is_ready(context, *voter));
+        if !is_cut_off || !has_successor {
+            return CallOutcome::NoSpace;
+        }
+        context.links.needed_for_space.extend(unreachable.iter().map(|voter| voter.node));
+        self.transfer_for_space(context)
     }
 
     /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
