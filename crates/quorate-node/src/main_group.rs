@@ -322,6 +322,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.leadership.keep_sampling_lag().await });
         self.spawn(|group| async move { group.links.keep_probing().await });
         self.spawn(|group| async move { group.links.keep_leader_linked().await });
+        self.spawn(|group| async move { group.links.keep_asking_for_space().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });

@@ -121,6 +121,9 @@ calls! {
 
         /// Tells that the member with this id has stopped.
         Stopped = 121, Bulk, Members: NodeId as Json => () as Json;
+
+        /// As [`LinkedVoters`] for these members, the node itself included, if they have disk space.
+        LinkedWithSpace = 122, Control, Members: BTreeSet<NodeId> as Json => BTreeSet<NodeId> as Json;
     }
 
     // All requests have the kind `CALL_KIND`. Each is the variant of `PeerRequest` with its name, in postcard.

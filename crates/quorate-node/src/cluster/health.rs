@@ -40,7 +40,7 @@ pub(crate) enum HealthCondition {
     MemoryFull,
     /// It would lose the election after a transfer. It leads well enough once it is elected, so it need not give leadership away.
     SlowVotes,
-    /// As the leader, it had a quorum only with full voters, and it still reaches too few others.
+    /// It has stood aside as the leader, and still reaches too few voters with disk space.
     CutOffFromSpace,
     /// A reason of a later version.
     #[serde(other)]

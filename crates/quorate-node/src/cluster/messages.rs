@@ -122,6 +122,9 @@ pub(crate) struct ProbeReply {
     pub(crate) votes: bool,
     /// Whether the member can relay requests.
     pub(crate) reaches_leader: bool,
+    /// Whether the member has disk space for commands. A member with 0.1.4 does not say.
+    #[serde(default)]
+    pub(crate) has_space: bool,
 }
 
 /// The status of a member, for another member's survey.

@@ -1,12 +1,7 @@
 //! On a leader: finds out whether so many voters are without space that nothing can be committed.
 //!
 //! Commands that free no space are then rejected. Otherwise they would wait in the log, and their outcome would be unknown.
-//!
-//! The voters that this leader does not reach may have space, and another voter may reach them. So the leader also becomes
-//! [unhealthy](HealthCondition::CutOffFromSpace), and transfers its leadership. It keeps asking as a follower, and stays unhealthy for as
-//! long as the answers are the same. So each voter tries at most once, even a preferred one.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,10 +9,8 @@ use tokio::time::Instant;
 
 use crate::api::member::{Member, NodeId};
 use crate::cluster::calls;
-use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::leadership::eligibility::Eligibility;
 use crate::state::records::quorums::Quorums;
 use crate::storage::space::Space;
 
@@ -31,54 +24,33 @@ pub(crate) struct VoterSpace<'a> {
     local: &'a LocalMember,
     peers: &'a Peers,
     space: &'a Space,
-    eligibility: &'a Eligibility,
     /// When to ask next.
     next: Instant,
     /// The last log entry when they were asked. Without new entries, there is no reason to ask again.
     last: Option<u64>,
     /// Number of successive times that too few voters had space. A snapshot and a purge take a moment.
     failed_checks: u32,
-    /// Whether this node has [`HealthCondition::CutOffFromSpace`].
-    is_cut_off: bool,
 }
 
 impl<'a> VoterSpace<'a> {
-    pub(crate) fn new(
-        local: &'a LocalMember,
-        peers: &'a Peers,
-        space: &'a Space,
-        eligibility: &'a Eligibility,
-    ) -> Self {
-        Self {
-            local,
-            peers,
-            space,
-            eligibility,
-            next: Instant::now(),
-            last: None,
-            failed_checks: 0,
-            is_cut_off: false,
-        }
+    pub(crate) fn new(local: &'a LocalMember, peers: &'a Peers, space: &'a Space) -> Self {
+        Self { local, peers, space, next: Instant::now(), last: None, failed_checks: 0 }
     }
 
-    /// Asks the voters if that is due, and records the result in [`Space`] and [`Eligibility`].
+    /// Asks the voters if that is due, and records the result in [`Space`].
     pub(crate) async fn check(&mut self) {
         let (metrics, now) = (self.local.metrics(), Instant::now());
-        if !metrics.state.is_leader() && !self.is_cut_off {
+        if !metrics.state.is_leader() {
             self.failed_checks = 0;
         } else if now >= self.next && (self.failed_checks > 0 || self.last != metrics.last_log_index) {
             (self.next, self.last) = (now + INTERVAL, metrics.last_log_index);
             let membership = metrics.membership_config.membership();
             let voters = membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?)));
             let answers = join_all(voters.map(|(id, member)| self.ask(id, member))).await;
-            let (quorums, has_space) = (Quorums::of(membership), answers.into_iter().flatten().collect());
-
-            let is_full = quorums.lacks_space(&has_space);
+            let is_full = Quorums::of(membership).lacks_space(&answers.into_iter().flatten().collect());
             self.failed_checks = if is_full { self.failed_checks.saturating_add(1) } else { 0 };
-            self.is_cut_off = self.failed_checks >= ASKS_UNTIL_FULL && other_may_commit(&quorums, &has_space);
-            self.eligibility.mark(HealthCondition::CutOffFromSpace, self.is_cut_off);
         }
-        self.space.set_quorum_full(metrics.state.is_leader() && self.failed_checks >= ASKS_UNTIL_FULL);
+        self.space.set_quorum_full(self.failed_checks >= ASKS_UNTIL_FULL);
     }
 
     /// The id of a voter, and whether it has space for commands; `None` if it does not respond.
@@ -90,12 +62,6 @@ impl<'a> VoterSpace<'a> {
         let has_space = self.peers.ask::<calls::HasSpace>((id, member), (), within).await.ok()?;
         Some((id, has_space))
     }
-}
-
-/// Whether a second voter with space responds, and could commit if it reached the voters that do not.
-fn other_may_commit(quorums: &Quorums, has_space: &BTreeMap<NodeId, bool>) -> bool {
-    has_space.values().filter(|has_space| **has_space).count() > 1
-        && quorums.can_commit(|id| has_space.get(id) != Some(&false))
 }
 
 #[cfg(test)]
@@ -111,15 +77,5 @@ mod tests {
         assert!(is_full(&[(1, true), (2, false)]), "3 is down");
         assert!(!is_full(&[(1, true), (2, true), (3, false)]));
         assert!(!is_full(&[(1, true)]), "space is not what is missing");
-    }
-
-    #[test]
-    fn another_leader_helps_only_with_the_voters_that_do_not_respond() {
-        let quorums = Quorums::with([Rule::Majority([1, 2, 3, 4, 5].into())]);
-        let helps =
-            |answers: &[(NodeId, bool)]| other_may_commit(&quorums, &answers.iter().copied().collect());
-        assert!(helps(&[(1, true), (2, true), (3, false)]));
-        assert!(!helps(&[(1, true), (2, false), (3, false)]), "there is no successor");
-        assert!(!helps(&[(1, true), (2, true), (3, false), (4, false), (5, false)]));
     }
 }

@@ -133,11 +133,13 @@ impl Eligibility {
         conditions.set(HealthCondition::SlowVotes, self.slow_folders().iter().any(|it| it.is_for_votes));
         conditions.set(HealthCondition::BrokenLink, has_broken_link);
         conditions.set(HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_SUSPECT_TIMEOUTS));
-        conditions.set(
-            HealthCondition::DiskFull,
-            conditions.has(HealthCondition::DiskFull) || !self.space.has_free_space(),
-        );
+        conditions.set(HealthCondition::DiskFull, !self.has_space());
         conditions
+    }
+
+    /// Whether this node has disk space for commands at this moment.
+    pub(crate) fn has_space(&self) -> bool {
+        !self.own().has(HealthCondition::DiskFull) && self.space.has_free_space()
     }
 
     /// The conditions that another member has reported to this leader; none until it has answered. Whether it is log-only must not

@@ -9,15 +9,18 @@
 //! for its requests. One hop is enough: a quorum around this node has a voter in common with the leader's quorum.
 
 mod quorum;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::rt::nonpoison::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::space::SpaceQuestions;
 use crate::api::member::{Member, NodeId};
 use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
@@ -41,6 +44,7 @@ pub(crate) struct Links {
     failures: Mutex<BTreeMap<NodeId, LinkFailure>>,
     /// The links on which the groups of a fleet have made no progress since the last probes.
     suspects_of_groups: Mutex<BTreeSet<NodeId>>,
+    space_questions: Mutex<SpaceQuestions>,
 }
 
 struct LinkFailure {
@@ -64,6 +68,7 @@ impl Links {
             eligibility,
             failures: Mutex::default(),
             suspects_of_groups: Mutex::default(),
+            space_questions: Mutex::default(),
         }
     }
 
@@ -109,7 +114,15 @@ impl Links {
             let probed = self.peers.probe((id, &member), None, within).await;
             probed.map_err(|cause| format!("node {} cannot call back: {cause}", self.local.id()))?;
         }
-        Ok(ProbeReply { votes: self.eligibility.own().votes(), reaches_leader: self.reaches_leader() })
+        Ok(self.probe_reply())
+    }
+
+    fn probe_reply(&self) -> ProbeReply {
+        ProbeReply {
+            votes: self.eligibility.own().votes(),
+            reaches_leader: self.reaches_leader(),
+            has_space: self.eligibility.has_space(),
+        }
     }
 
     /// Background task: probes the suspect links, and at once for each new leader. Its link may have failed only because it was down.
@@ -178,11 +191,19 @@ impl Links {
 
     async fn probe(&self, id: NodeId) -> Option<ProbeReply> {
         let (member, started) = (self.member(id)?, Instant::now());
-        let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS);
-        let reply =
-            self.peers.probe((id, &member), Some((self.local.id(), self.local.member())), within).await;
+        let reply = self.send_probe(id, &member).await;
         self.record(id, started, reply.as_ref().err());
         reply.ok()
+    }
+
+    async fn send_probe(&self, id: NodeId, member: &Member) -> Result<ProbeReply, String> {
+        let within = self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS);
+        self.peers.probe((id, member), Some((self.local.id(), self.local.member())), within).await
+    }
+
+    /// Time for another member to probe its links, and to answer.
+    fn ask_timeout(&self) -> Duration {
+        self.local.timeouts().election_max.saturating_mul(PROBE_TIMEOUTS + 1)
     }
 
     fn record(&self, id: NodeId, started: Instant, error: Option<&String>) {

@@ -15,7 +15,7 @@ impl MainGroup {
     pub(super) async fn keep_checking_disk(&self) {
         let (interval, snapshots) = (Host::default().paced(INTERVAL), self.backups.snapshots());
         let mut compactor = Compactor::new(self.local.raft(), &self.space, snapshots);
-        let mut voters = VoterSpace::new(&self.local, &self.peers, &self.space, &self.eligibility);
+        let mut voters = VoterSpace::new(&self.local, &self.peers, &self.space);
         loop {
             tokio::time::sleep(interval).await;
             if let Some(missing) = self.local.identity().missing() {

@@ -275,7 +275,7 @@ impl Space {
             true => tracing::error!(
                 "too few voters have disk space for a commit: only commands that free space are accepted; make space on their disks"
             ),
-            false => tracing::info!("enough voters have disk space again"),
+            false => tracing::info!("enough voters have disk space again, or another node leads"),
         }
     }
 

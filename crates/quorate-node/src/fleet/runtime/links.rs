@@ -84,9 +84,6 @@ pub(crate) struct Links {
     pub(crate) own_memory_is_full: bool,
     faults: LinkFaults,
     unreachable: Arc<UnreachableNodes>,
-    /// The unreachable nodes that a leader on this node has needed for a quorum with space (`replica/space.rs`). This node declines
-    /// transfers until one of them is back, or no disk is full.
-    pub(crate) needed_for_space: BTreeSet<NodeId>,
 }
 
 /// What a node has said about itself with its coalesced heartbeats.
@@ -95,7 +92,7 @@ pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) lacks_memory: bool,
     pub(crate) hangs: bool,
-    /// It loads states after its start, its disk is too slow to win the election after a transfer, or it reaches too few nodes with space.
+    /// It loads states after its start, or its disk is too slow to win the election after a transfer.
     pub(crate) declines_transfers: bool,
 }
 
@@ -223,7 +220,6 @@ impl Links {
             own_memory_is_full: false,
             faults: LinkFaults::default(),
             unreachable,
-            needed_for_space: BTreeSet::new(),
         }
     }
 
@@ -369,13 +365,6 @@ impl Links {
         self.unreachable.lock().contains(&self.hosting_node(node))
     }
 
-    fn update_needed_for_space(&mut self) {
-        let is_disk_full = || self.outbound.keys().any(|node| self.health(*node).is_full);
-        if !self.needed_for_space.iter().all(|node| self.is_unreachable(*node) && is_disk_full()) {
-            self.needed_for_space.clear();
-        }
-    }
-
     fn dial(&mut self, node: NodeId) {
         let Some(member) = self.inner.local.state().members().membership.get_node(&node).cloned() else {
             self.outbound.insert(node, OutboundStream::Down);
@@ -498,7 +487,6 @@ impl Links {
 
     /// Sends a coalesced heartbeat on each link, and dials the links that are down. Returns the number of heartbeats.
     pub(crate) fn tick(&mut self, now: Time) -> u64 {
-        self.update_needed_for_space();
         let mut down = Vec::new();
         let mut sent = 0;
         for (&node, outbound) in &mut self.outbound {
@@ -596,7 +584,7 @@ impl Links {
         if self.own_memory_is_full {
             self.respond(stream, &LinkResponse::MEMORY_FULL);
         }
-        if is_loading || self.own_disk_is_slow || !self.needed_for_space.is_empty() {
+        if is_loading || self.own_disk_is_slow {
             self.respond(stream, &LinkResponse::DECLINES_TRANSFERS);
         }
         if is_full {

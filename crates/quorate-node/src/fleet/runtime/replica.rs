@@ -211,6 +211,7 @@ impl GroupReplica {
         let now = context.now;
         if self.leads() {
             self.set_preference(context);
+            self.transfer_if_cut_off(context);
         }
         self.run_first_campaign(context);
         self.try_take_over(context);

@@ -148,6 +148,12 @@ impl Serve<calls::LinkedVoters> for TopicServer {
     }
 }
 
+impl Serve<calls::LinkedWithSpace> for TopicServer {
+    async fn serve(&self, members: BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>, CallRefusal> {
+        Ok(self.group.links.linked_with_space(members).await)
+    }
+}
+
 impl Serve<calls::CommitObstacle> for TopicServer {
     async fn serve(&self, (): ()) -> Result<Option<String>, CallRefusal> {
         Ok(self.group.eligibility.commit_obstacle())

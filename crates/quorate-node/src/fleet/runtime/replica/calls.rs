@@ -77,7 +77,7 @@ impl GroupReplica {
     }
 
     /// On a leader: proposes to evict all sessions of clients but the newest ones.
-    pub(crate) fn evict_sessions(&mut self, context: &mut DriverContext, keep: usize) {
+    pub(crate) fn evict_sessions(&mut self, context: &DriverContext, keep: usize) {
         if self.refusal(context, true).is_none()
             && let Ok(id) = self.core.propose(context.now, 1)
         {
@@ -99,7 +99,7 @@ impl GroupReplica {
     }
 
     /// Why this replica accepts no command now. It may also start a remedy: a leadership transfer, or a snapshot.
-    fn refusal(&mut self, context: &mut DriverContext, frees_space: bool) -> Option<CallOutcome> {
+    fn refusal(&mut self, context: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
         if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }

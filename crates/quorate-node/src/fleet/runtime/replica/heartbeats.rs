@@ -209,6 +209,7 @@ impl GroupReplica {
             && self.sends_heartbeats(context)
             && !preferred.is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
             && !self.has_plan_work()
+            && self.voters_to_ask_for_space(context).is_empty()
             && !self.core.has_commit_to_pass_on()
             && self.leading.reads.is_empty()
     }

@@ -46,7 +46,7 @@ impl GroupReplica {
         let plan = if self.leads() { self.plan.as_ref() } else { None };
         let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
         let other = preferred
-            .filter(|replica_id| replica_id != self.core.id() && context.links.can_lead(replica_id.node));
+            .filter(|replica_id| replica_id != self.core.id() && self.may_hand_over_to(context, *replica_id));
         self.core.set_voter_attributes(
             other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
         );

@@ -10,6 +10,7 @@ use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
 
 use super::GroupReplica;
+use super::heartbeats::Follower;
 use crate::api::member::NodeId;
 use crate::fleet::model::entry::{LogId, ReplicaId};
 use crate::fleet::model::wire::CallOutcome;
@@ -23,11 +24,9 @@ const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
 
 impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
-    pub(super) fn space_refusal(&mut self, context: &mut DriverContext) -> Option<CallOutcome> {
-        if self.voter_lacks_memory(context) {
+    pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
+        if self.quorum_lacks_space(context) || self.voter_lacks_memory(context) {
             Some(CallOutcome::NoSpace)
-        } else if self.quorum_lacks_space(context) {
-            Some(self.transfer_if_cut_off(context))
         } else {
             (!self.has_space(context)).then(|| self.transfer_for_space(context))
         }
@@ -112,45 +111,89 @@ impl GroupReplica {
         !self.building.lacks_space() && !self.machine.lacks_space() && context.setup.log.has_space()
     }
 
-    /// Whether the voters that have responded recently can commit only with a full one. A follower is full if its node has reported
-    /// that, or if it has refused entries of this group for lack of space, and has stored none since.
+    /// Whether the voters that have responded recently can commit only with a full one.
     fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
-        let is_full = |replica_id: &ReplicaId| {
-            context.links.health(replica_id.node).is_full || self.leading.lacks_space(*replica_id)
-        };
-        let Some(leader) = self.core.leading() else { return false };
-        if !self.leading.peers.iter().any(|peer| is_full(&peer.replica_id)) {
-            return false;
+        self.leads()
+            && self.leading.peers.iter().any(|peer| self.is_full(context, peer.replica_id))
+            && lacks_space(&self.core.effective_membership().membership, |voter| {
+                self.voter_has_space(context, *voter)
+            })
+    }
+
+    /// A follower is full if its node has reported that, or if it has refused entries of this group for lack of space, and has stored
+    /// none since.
+    fn is_full(&self, context: &DriverContext, follower: ReplicaId) -> bool {
+        context.links.health(follower.node).is_full || self.leading.lacks_space(follower)
+    }
+
+    /// On a leader: whether a voter has space. `None` if it has not responded recently.
+    fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
+        if voter == self.replica_id() {
+            return Some(self.has_space(context));
+        }
+        let (_, progress) = self.core.leading()?.peers().find(|(peer, _)| **peer == voter)?;
+        self.is_recent(context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
+    }
+
+    /// On a leader whose quorum needs a full voter: the other voters with space, if they could commit together with those that this node
+    /// does not reach. See `leadership/links/space.rs`.
+    pub(super) fn voters_to_ask_for_space(&self, context: &DriverContext) -> Vec<ReplicaId> {
+        let membership = &self.core.effective_membership().membership;
+        if !self.quorum_lacks_space(context)
+            || !membership.is_quorum(Quorum::Election, |voter| self.may_have_space(context, *voter))
+        {
+            return Vec::new();
+        }
+        let others = membership.voters().into_iter().filter(|voter| *voter != self.replica_id());
+        others.filter(|voter| self.voter_has_space(context, *voter) == Some(true)).collect()
+    }
+
+    /// A voter that does not respond although its node is reachable would not respond to another leader either.
+    fn may_have_space(&self, context: &DriverContext, voter: ReplicaId) -> bool {
+        self.voter_has_space(context, voter).unwrap_or_else(|| context.links.is_unreachable(voter.node))
+    }
+
+    /// Transfers the leadership if the quorum needs a full voter, and another voter reaches a quorum with space.
+    pub(super) fn transfer_if_cut_off(&mut self, context: &DriverContext) {
+        // Ask all of them, also during the pause, so that their answers stay current.
+        let mut successors = self.voters_to_ask_for_space(context);
+        successors.retain(|voter| {
+            self.reaches_quorum_with_space(context, *voter) && self.is_ready(context, *voter)
+        });
+        if let Some(successor) = successors.first().filter(|_| context.now >= self.leading.next_transfer_at) {
+            self.core.transfer(context.now, *successor);
+            self.pause_transfers(context);
+        }
+    }
+
+    /// On a leader: whether `successor` would have a quorum with space. If that needs a question to its node, it is false until the answer
+    /// has arrived.
+    pub(super) fn reaches_quorum_with_space(&self, context: &DriverContext, successor: ReplicaId) -> bool {
+        let membership = &self.core.effective_membership().membership;
+        let is_pair =
+            |voter: &ReplicaId| *voter == successor || *voter == self.replica_id() && self.has_space(context);
+        if membership.is_quorum(Quorum::Election, is_pair) {
+            return true;
         }
 
-        lacks_space(&self.core.effective_membership().membership, |replica_id| {
-            if replica_id == self.core.id() {
-                return Some(self.has_space(context));
-            }
-            let (_, progress) = leader.peers().find(|(peer, _)| *peer == replica_id)?;
-            self.is_recent(context.now, progress.acked_time()).then(|| !is_full(replica_id))
+        let node_of = |voter: &ReplicaId| context.links.hosting_node(voter.node);
+        let nodes = membership.voters().iter().map(node_of).collect();
+        let linked = context.inner.links.poll_linked_with_space(node_of(&successor), &nodes);
+        membership.is_quorum(Quorum::Election, |voter| {
+            linked.contains(&node_of(voter)) && self.may_have_space(context, *voter)
         })
     }
 
-    /// For a quorum without space: transfers the leadership if the unreachable voters would complete a quorum with space. Another voter
-    /// may reach them. This node then declines transfers, so each voter tries at most once, even a preferred one.
-    fn transfer_if_cut_off(&mut self, context: &mut DriverContext) -> CallOutcome {
-        let (membership, links) = (&self.core.effective_membership().membership, &context.links);
-        let others = membership.voters().into_iter().filter(|voter| voter != self.core.id());
-        let (unreachable, reachable): (Vec<_>, Vec<_>) =
-            others.partition(|voter| links.is_unreachable(voter.node));
-        let is_full = |voter: &ReplicaId| links.health(voter.node).is_full;
-
-        let is_cut_off = !membership
-            .is_quorum(Quorum::Write, |voter| !is_full(voter) && !unreachable.contains(voter))
-            && membership.is_quorum(Quorum::Write, |voter| !is_full(voter));
-        let has_successor =
-            reachable.iter().any(|voter| links.can_lead(voter.node) && self.is_ready(context, *voter));
-        if !is_cut_off || !has_successor {
-            return CallOutcome::NoSpace;
-        }
-        context.links.needed_for_space.extend(unreachable.iter().map(|voter| voter.node));
-        self.transfer_for_space(context)
+    /// Whether a leader may hand over to the preferred voter. Without a quorum with space, that voter would hand back, again and again.
+    /// A voter that this node does not reach may be full too.
+    pub(super) fn may_hand_over_to(&self, context: &DriverContext, preferred: ReplicaId) -> bool {
+        let is_in_doubt = |peer: &Follower| {
+            self.is_full(context, peer.replica_id) || context.links.is_unreachable(peer.replica_id.node)
+        };
+        context.links.can_lead(preferred.node)
+            && !context.links.is_unreachable(preferred.node)
+            && (!self.leading.peers.iter().any(is_in_doubt)
+                || self.reaches_quorum_with_space(context, preferred))
     }
 
     /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
@@ -158,8 +201,12 @@ impl GroupReplica {
         if context.now < self.leading.next_transfer_at || !self.transfer_leadership(context) {
             return CallOutcome::NoSpace;
         }
+        self.pause_transfers(context);
+        CallOutcome::NotLeader(None)
+    }
+
+    fn pause_transfers(&mut self, context: &DriverContext) {
         self.leading.next_transfer_at =
             context.now + self.core.options().election_timeout_max.saturating_mul(SPACE_TRANSFER_TIMEOUTS);
-        CallOutcome::NotLeader(None)
     }
 }
