@@ -98,16 +98,14 @@ fn open_unfinished(dir: &Path) -> Result<FileLock, StartError> {
     }
 }
 
-/// Replaces a small file atomically and durably.
+/// Replaces a small file atomically and durably, in the space of its [`spare_file`] if that exists.
 ///
 /// Both syncs are needed. Without the first, the rename can reach the disk before the content, and a power failure leaves an empty file
 /// under the final name. Without the second, a power failure can undo the rename after the caller has acted on the new content.
 pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let new = dir.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(new, dir.join(name))?;
+    let spare = spare_file(dir, name);
+    overwrite(&spare, content)?;
+    fs::rename(spare, dir.join(name))?;
     sync(dir)
 }
 
@@ -116,7 +114,7 @@ pub(crate) fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result
 /// Each start rewrites the identity. If that needed a new block, a node with a full disk could not start, and so could not apply the
 /// commands that free space. The spare file also serves as a copy if the first one is damaged.
 pub(crate) fn replace_file_in_place(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    replace_from_spare(dir, name, content)?;
+    replace_file(dir, name, content)?;
     let spare = spare_file(dir, name);
     if let Err(error) = overwrite(&spare, content) {
         tracing::warn!(file = %spare.display(), %error, "cannot reserve space for the next change of this file");
@@ -124,17 +122,12 @@ pub(crate) fn replace_file_in_place(dir: &Path, name: &str, content: &[u8]) -> i
     Ok(())
 }
 
-/// As [`replace_file`], in the space of the [`spare_file`] if that exists. Leaves no spare file.
-pub(crate) fn replace_from_spare(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let spare = spare_file(dir, name);
-    overwrite(&spare, content)?;
-    fs::rename(&spare, dir.join(name))?;
-    sync(dir)
-}
+/// The ending of a [`spare_file`].
+pub(crate) const SPARE: &str = ".new";
 
 /// The file that reserves space for the next content of the file `name`.
 pub(crate) fn spare_file(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{name}.new"))
+    dir.join(format!("{name}{SPARE}"))
 }
 
 /// Begins the last line of a text with a checksum.

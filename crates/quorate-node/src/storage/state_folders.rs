@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::error::StartError;
 use crate::atomic_files::{
-    create_private_dir, overwrite, remove_all, remove_file, replace_from_spare, spare_file, sync,
+    SPARE, create_private_dir, overwrite, remove_all, remove_file, replace_file, spare_file, sync,
 };
 use crate::state::records::raft_metadata::decode_row;
 use crate::state::records::raft_types::AppliedPosition;
@@ -89,7 +89,7 @@ impl StateFolders {
     fn mark_as(&self, folder: &Path, ending: &str, marker: &[u8]) -> io::Result<()> {
         sync_folders(folder)?;
         sync(&self.dir)?;
-        replace_from_spare(&self.dir, &marker_name(folder, ending), marker)
+        replace_file(&self.dir, &marker_name(folder, ending), marker)
     }
 
     fn newest_number(&self) -> io::Result<Option<u64>> {
@@ -155,7 +155,7 @@ impl StoreFolders for StateFolders {
         self.mark_as(folder, WHOLE, marker)
     }
 
-    fn reserve_mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
+    fn reserve_marker(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
         overwrite(&spare_file(&self.dir, &marker_name(folder, WHOLE)), marker)
     }
 
@@ -163,10 +163,10 @@ impl StoreFolders for StateFolders {
         // Destructors call this, and a simulated node may be dropped outside of its process.
         self.host.ensure_current()?;
         // Without its marker, the next start removes what is left.
-        for ending in [WHOLE, RECOVERED] {
-            remove_file(&self.dir.join(marker_name(folder, ending)))?;
+        for name in [WHOLE, RECOVERED].map(|ending| marker_name(folder, ending)) {
+            remove_file(&self.dir.join(&name))?;
+            remove_file(&spare_file(&self.dir, &name))?;
         }
-        remove_file(&spare_file(&self.dir, &marker_name(folder, WHOLE)))?;
         remove_all(folder)
     }
 
@@ -184,8 +184,9 @@ fn marker_name(folder: &Path, ending: &str) -> String {
     format!("{}{ending}", folder.file_name().unwrap_or_default().to_string_lossy())
 }
 
-/// The number of a state in the name of its folder or of its marker.
+/// The number of a state in the name of its folder, of its marker, or of the spare file for that marker.
 fn number_of(name: &str) -> Option<u64> {
+    let name = name.strip_suffix(SPARE).unwrap_or(name);
     name.strip_suffix(WHOLE).or_else(|| name.strip_suffix(RECOVERED)).unwrap_or(name).parse().ok()
 }
 
@@ -230,7 +231,7 @@ mod tests {
         run(async |machine| {
             let folders = StateFolders::of(&dir(1));
             let [reserved, other] = [(); 2].map(|()| folders.create().unwrap());
-            folders.reserve_mark(&reserved, b"marker").unwrap();
+            folders.reserve_marker(&reserved, b"marker").unwrap();
             assert!(!exists(&dir(1)).unwrap());
 
             machine.disk(dir(1)).set_capacity(Some(0));
@@ -247,7 +248,7 @@ mod tests {
         assert_eq!(folders.newest().unwrap(), None);
         let [first, second, unfinished] = [(); 3].map(|()| folders.create().unwrap());
         fs::write(unfinished.join("file"), "text").unwrap();
-        folders.reserve_mark(&unfinished, b"").unwrap();
+        folders.reserve_marker(&unfinished, b"").unwrap();
         assert!(!exists(dir.path()).unwrap());
         folders.mark(&first, b"").unwrap();
         folders.mark(&second, b"").unwrap();

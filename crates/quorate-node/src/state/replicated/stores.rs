@@ -55,12 +55,12 @@ pub trait StoreFolders: Send + Sync + 'static {
     /// Errors of the disk.
     fn mark(&self, folder: &Path, marker: &[u8]) -> io::Result<()>;
 
-    /// Reserves the space for a later [`mark`](Self::mark) with this `marker`.
+    /// Reserves the space for a later [`mark`](Self::mark) with this `marker`. The default is for marks that take no space.
     ///
     /// # Errors
     ///
     /// Errors of the disk.
-    fn reserve_mark(&self, _folder: &Path, _marker: &[u8]) -> io::Result<()> {
+    fn reserve_marker(&self, _folder: &Path, _marker: &[u8]) -> io::Result<()> {
         Ok(())
     }
 
@@ -210,7 +210,7 @@ impl<C: NodeTypes> Prepared<C> {
     /// Reserves the space that [`keep`](Self::keep) needs. Blocks.
     pub(crate) fn reserve_marker(&self) -> io::Result<()> {
         let marker = marker_of(self.metadata.rows.owner(), &self.metadata.position)?;
-        self.opened.folder.folders.reserve_mark(&self.opened.folder.path, &marker)
+        self.opened.folder.folders.reserve_marker(&self.opened.folder.path, &marker)
     }
 
     /// Marks the state as complete. From now on, a start uses it. Blocks.
