@@ -107,11 +107,11 @@ impl Disks {
     }
 
     pub(super) fn metadata(&mut self, path: &Path) -> io::Result<Metadata> {
-        self.open(path).map(|(_, metadata)| metadata)
+        self.find(path).map(|(_, metadata)| metadata)
     }
 
     pub(super) fn list(&mut self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        let found = self.metadata(dir)?;
+        let (_, found) = self.open(dir)?;
         if !found.is_dir {
             return Err(ErrorKind::NotADirectory.into());
         }
@@ -169,10 +169,16 @@ impl Disks {
         volume.disk.create(&name)
     }
 
-    /// The file is `None` for a folder.
+    /// As [`find`](Self::find), but needs a file descriptor.
     fn open(&mut self, path: &Path) -> io::Result<(Option<SimFile>, Metadata)> {
+        let found = self.find(path)?;
+        self.volume(path).0.disk.check_descriptors().map(|()| found)
+    }
+
+    /// The file is `None` for a folder.
+    fn find(&mut self, path: &Path) -> io::Result<(Option<SimFile>, Metadata)> {
         let (volume, below) = self.volume(path);
-        let file = volume.name(&below)?.map(|name| volume.disk.open(&name)).transpose()?;
+        let file = volume.name(&below)?.map(|name| volume.disk.find(&name)).transpose()?;
         let inode = file.as_ref().map_or(ROOT, SimFile::inode);
         let file = file.filter(|_| !volume.folders.contains(&inode));
         let (is_file, len) = (file.is_some(), file.as_ref().map_or(Ok(0), SimFile::size)?);
@@ -220,7 +226,7 @@ impl Volume {
     fn name(&self, path: &Path) -> io::Result<Option<String>> {
         let mut name: Option<String> = None;
         for part in path {
-            let folder = name.map_or(Ok(ROOT), |name| self.disk.open(&name).map(|file| file.inode()))?;
+            let folder = name.map_or(Ok(ROOT), |name| self.disk.find(&name).map(|file| file.inode()))?;
             if folder != ROOT && !self.folders.contains(&folder) {
                 return Err(ErrorKind::NotADirectory.into());
             }
