@@ -31,7 +31,8 @@ pub struct GroupsReply {
     pub under_replicated: usize,
     /// The totals of each member that responded. Their lists of unhealthy groups are empty.
     pub nodes: BTreeMap<NodeId, FleetStatus>,
-    /// Up to 100 unhealthy groups of the whole cluster, worst first. [Consequences](UnhealthyGroup::is_consequence) come last.
+    /// Up to 100 unhealthy groups of the whole cluster, worst first. Problems that are usual in a move come after the others, and
+    /// [consequences](UnhealthyGroup::is_consequence) come last.
     pub ill: Vec<UnhealthyGroup>,
     /// Whether there are more.
     pub has_more: bool,
