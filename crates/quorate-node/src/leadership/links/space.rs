@@ -4,6 +4,9 @@
 //! reach each other and have space, one of them should lead. Any two quorums share a voter, so the leader learns that from a voter that it
 //! still reaches. The main group then [stands aside](super::quorum), and a group of a fleet transfers its leadership
 //! (`fleet/runtime/replica/space.rs`).
+//!
+//! The leader asks only voters that are fit to lead, because the voter that answers may be the only one with such links. If it were
+//! log-only, or too slow to win an election, one leader after the other would give way in vain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;

@@ -135,8 +135,8 @@ impl GroupReplica {
         self.is_recent(context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
     }
 
-    /// On a leader whose quorum needs a full voter: the other voters with space, if they could commit together with those that this node
-    /// does not reach. See `leadership/links/space.rs`.
+    /// On a leader whose quorum needs a full voter: the other voters that are fit to lead, if those that this node does not reach could
+    /// complete a quorum with space. See `leadership/links/space.rs`.
     pub(super) fn voters_to_ask_for_space(&self, context: &DriverContext) -> Vec<ReplicaId> {
         let membership = &self.core.effective_membership().membership;
         if !self.quorum_lacks_space(context)
@@ -145,7 +145,8 @@ impl GroupReplica {
             return Vec::new();
         }
         let others = membership.voters().into_iter().filter(|voter| *voter != self.replica_id());
-        others.filter(|voter| self.voter_has_space(context, *voter) == Some(true)).collect()
+        let with_space = others.filter(|voter| self.voter_has_space(context, *voter) == Some(true));
+        with_space.filter(|voter| context.links.can_lead(voter.node)).collect()
     }
 
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
