@@ -283,6 +283,7 @@ impl World {
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
+        let is_idle = self.is_idle_for_space(number, &report.uid);
         let machine = self.machine(number);
         // A node may have freed space since its disk was filled, by purging its log.
         let is_full =
@@ -291,6 +292,7 @@ impl World {
             report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
         let lie = if machine.condition().hangs
             && report.cluster.is_some()
+            && !is_idle
             && (is_ready || !kinds.contains(&"disk_hangs"))
         {
             "has a disk that hangs, and is ready or has no alarm"
@@ -314,6 +316,21 @@ impl World {
             return self.false_hope(number, report);
         };
         Some(format!("{lie}; its alarms are {kinds:?}"))
+    }
+
+    /// Whether a node with space gets no entries, because its leader refuses the writes of the check for the full disks of others. Such a
+    /// node has a leader and is idle, so it need not notice a hanging disk before its next write.
+    fn is_idle_for_space(&mut self, number: u8, uid: &Uid) -> bool {
+        let awake = self.awake_uids();
+        let mut with_space = awake.clone();
+        for other in self.awake() {
+            if self.machine(other).space == FreeSpace::None {
+                with_space.remove(&self.uid(other));
+            }
+        }
+        self.machine(number).space != FreeSpace::None
+            && self.model.must_serve(&awake).contains(uid)
+            && self.model.must_serve(&with_space).is_empty()
     }
 
     /// What a leader promises, although too few voters run with a disk that works.
