@@ -5,6 +5,7 @@
 //! [`roster`] decides which nodes may connect.
 
 pub(crate) mod calls;
+mod down_members;
 pub(crate) mod fleet_hooks;
 pub(crate) mod foreign_nodes;
 pub(crate) mod health;

@@ -1,7 +1,7 @@
 //! This node as a member of the main group: its identity, its `Raft` handle, its replicated state and its timeouts. The other
 //! components of the [main group](crate::main_group) share it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::api::builder::Timeouts;
 use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId};
+use crate::cluster::down_members::DownMembers;
 use crate::cluster::fleet_hooks::{FleetRole, Placements};
 use crate::lifecycle::Lifecycle;
 use crate::state::records::raft_types::NodeConfig;
@@ -34,8 +35,7 @@ pub(crate) struct LocalMember {
     pub(super) type_check_deadline: OnceLock<Instant>,
     /// Why the last command was rejected for its names. A repetition is not logged.
     pub(super) last_refusal: Mutex<Option<String>>,
-    /// The members that have stopped, or with which the last exchange of command types has failed, and from when each counts as down.
-    pub(super) down_from: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(super) down: DownMembers,
     /// The members whose last response showed an unsupported release.
     pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
@@ -60,7 +60,7 @@ impl LocalMember {
             fleet,
             type_check_deadline: OnceLock::new(),
             last_refusal: Mutex::default(),
-            down_from: Mutex::default(),
+            down: DownMembers::default(),
             unsupported: Mutex::default(),
         }
     }

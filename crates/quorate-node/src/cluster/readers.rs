@@ -203,7 +203,7 @@ impl ReaderCheck<'_> {
     ) -> Result<(NodeId, Readings), ()> {
         let (id, _) = to;
         let heartbeat = self.local.timeouts().heartbeat;
-        let is_silent = || self.local.down_from.lock().get(&id).is_some_and(|from| *from <= Instant::now());
+        let is_silent = || self.local.down.contains(id);
         let mut answer = pin!(async {
             loop {
                 match self.call(to, request, deadline.saturating_duration_since(Instant::now())).await {
@@ -230,6 +230,7 @@ impl ReaderCheck<'_> {
         request: &EncodedExamples,
         within: Duration,
     ) -> Result<Readings, PeerCallError> {
+        let asked = Instant::now();
         let answers = match self.peers.ask::<calls::Commands>(to, request.clone(), within).await {
             Err(PeerCallError::Unsupported(_)) => self.call_0_1_4(to, within).await?,
             answers => answers?.ok_or(PeerCallError::Unexpected)?,
@@ -237,7 +238,7 @@ impl ReaderCheck<'_> {
         if answers.len() != self.commands.len() {
             return Err(PeerCallError::Unexpected);
         }
-        self.local.down_from.lock().remove(&to.0);
+        self.local.down.note_answer(to.0, asked);
         Ok(answers.into_iter().map(|answer| self.types.hear_probe(to.0, answer)).collect())
     }
 
