@@ -49,6 +49,8 @@ pub(crate) struct Play<'a> {
     pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
+    /// The commands of all bursts so far.
+    pub(crate) burst_commands: u32,
     pub(crate) balance: Balance,
     pub(crate) import: Option<Import>,
 }
@@ -73,6 +75,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             backups,
             dead,
             bloated,
+            burst_commands: 0,
             balance,
             import,
         };
@@ -261,6 +264,7 @@ impl Play<'_> {
 
     pub(crate) async fn burst(&mut self, group: GroupId, commands: u64) {
         for _ in 0..commands {
+            self.burst_commands += 1;
             let node = self.caller();
             drop(self.cluster.clients.write(node, group, Load::Passing("b".repeat(BURST_BYTES)), false));
             sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;
