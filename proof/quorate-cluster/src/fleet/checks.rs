@@ -22,9 +22,6 @@ use crate::promise::{Promise, Verdict, Violation, ensure};
 
 /// Maximum time until something holds: 15 election timeouts.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Syncs for each command of a burst, which a slow disk may still have to make. A segment here holds two such commands, and takes four
-/// syncs to begin. After a failover, the clients send each command again.
-const BURST_SYNCS: u32 = 4;
 /// Time for which a leader leads before it hands over to the preferred voter. It doubles with each handover, up to six times.
 const HANDOVER_DELAY: Duration = Duration::from_secs(4);
 /// Maximum time of a call in a calm cluster. An election, or a second attempt after a timeout, takes longer.
@@ -434,7 +431,7 @@ impl Play<'_> {
     pub(crate) async fn write(&self, node: Machine, group: GroupId) -> Result<View, Violation> {
         let write = || self.cluster.clients.write(node, group, self.load(group), group < CROWD + SAMPLE);
         let attempt = async || answer(write()).await.map_err(|error| format!("node {node} gets: {error}"));
-        let backlog = record::faults(|faults| faults.longest_sync()) * BURST_SYNCS * self.burst_commands;
+        let backlog = self.bursts_stored_at.saturating_duration_since(Instant::now());
         self.explained(group, within(TIMEOUT + backlog, Promise::Serves, attempt).await).await
     }
 

@@ -31,6 +31,9 @@ use crate::simulation::events::{self, note};
 pub(crate) const CROWD: GroupId = 100;
 /// Size of a command of `burst`, in bytes.
 const BURST_BYTES: usize = 4 << 10;
+/// Syncs for each command of a burst. A segment here holds two such commands, and takes four
+/// syncs to begin. After a failover, the clients send each command again.
+const BURST_SYNCS: u32 = 4;
 /// Maximum duration of `wait`.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -49,8 +52,8 @@ pub(crate) struct Play<'a> {
     pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
-    /// The commands of all bursts so far.
-    pub(crate) burst_commands: u32,
+    /// The time by which a slow disk has stored the bursts.
+    pub(crate) bursts_stored_at: Instant,
     pub(crate) balance: Balance,
     pub(crate) import: Option<Import>,
 }
@@ -75,7 +78,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             backups,
             dead,
             bloated,
-            burst_commands: 0,
+            bursts_stored_at: Instant::now(),
             balance,
             import,
         };
@@ -264,7 +267,8 @@ impl Play<'_> {
 
     pub(crate) async fn burst(&mut self, group: GroupId, commands: u64) {
         for _ in 0..commands {
-            self.burst_commands += 1;
+            let time = record::faults(|faults| faults.longest_sync()) * BURST_SYNCS;
+            self.bursts_stored_at = self.bursts_stored_at.max(Instant::now()) + time;
             let node = self.caller();
             drop(self.cluster.clients.write(node, group, Load::Passing("b".repeat(BURST_BYTES)), false));
             sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;

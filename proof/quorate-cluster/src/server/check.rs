@@ -26,6 +26,9 @@ const PREFERRED_TIMEOUTS: u32 = 20;
 /// Pause between two looks at it. It gives the leadership away again soon.
 const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
 
+/// Interval at which an idle node measures its disks.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(120);
+
 /// Free space below which a node must report a full disk, in bytes.
 const FULL_BYTES: u64 = 1024 * 1024;
 
@@ -110,7 +113,12 @@ impl World {
                 }
             }
             let Some((promise, number, what)) = late else { return Ok(()) };
-            if self.backend.now() > deadline {
+            let now = self.backend.now();
+            if now > deadline
+                && (now > deadline + IDLE_PROBE_INTERVAL
+                    || promise != Promise::Truth
+                    || !self.hangs_while_idle(number)?)
+            {
                 let words = self.machine(number).last_words();
                 return overdue(promise, format!("machine {number} {what}:\n{words}"));
             }
@@ -283,7 +291,6 @@ impl World {
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
-        let is_idle = self.is_idle_for_space(number, &report.uid);
         let machine = self.machine(number);
         // A node may have freed space since its disk was filled, by purging its log.
         let is_full =
@@ -292,7 +299,6 @@ impl World {
             report.alarms.iter().map(|(kind, text)| (kind.as_str(), text.as_str())).unzip();
         let lie = if machine.condition().hangs
             && report.cluster.is_some()
-            && !is_idle
             && (is_ready || !kinds.contains(&"disk_hangs"))
         {
             "has a disk that hangs, and is ready or has no alarm"
@@ -318,9 +324,10 @@ impl World {
         Some(format!("{lie}; its alarms are {kinds:?}"))
     }
 
-    /// Whether a node with space gets no entries, because its leader refuses the writes of the check for the full disks of others. Such a
-    /// node has a leader and is idle, so it need not notice a hanging disk before its next write.
-    fn is_idle_for_space(&mut self, number: u8, uid: &Uid) -> bool {
+    /// Whether the disk of a node hangs, but the node gets no entries: its leader refuses the writes of the check for the full disks of others.
+    fn hangs_while_idle(&mut self, number: u8) -> Result<bool, Trouble> {
+        let Some(report) = self.report(number)? else { return Ok(false) };
+        let has_leader = report.alarms.iter().all(|(kind, _)| kind != "no_leader");
         let awake = self.awake_uids();
         let mut with_space = awake.clone();
         for other in self.awake() {
@@ -328,9 +335,10 @@ impl World {
                 with_space.remove(&self.uid(other));
             }
         }
-        self.machine(number).space != FreeSpace::None
-            && self.model.must_serve(&awake).contains(uid)
-            && self.model.must_serve(&with_space).is_empty()
+        let is_refused = self.model.must_serve(&awake).contains(&report.uid)
+            && self.model.must_serve(&with_space).is_empty();
+        let machine = self.machine(number);
+        Ok(machine.condition().hangs && machine.space != FreeSpace::None && has_leader && is_refused)
     }
 
     /// What a leader promises, although too few voters run with a disk that works.
