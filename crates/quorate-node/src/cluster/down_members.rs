@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn an_answer_does_not_undo_a_stop_that_was_announced_after_the_request() {
-        let (down, asked) = (DownMembers::default(), Instant::now());
+        let down = DownMembers::default();
+        let asked = Instant::now();
         down.note_stop(1);
         down.note_failure(2, asked);
         down.note_answer(1, asked);

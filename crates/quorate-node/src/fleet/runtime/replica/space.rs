@@ -161,7 +161,9 @@ impl GroupReplica {
         successors.retain(|voter| {
             self.reaches_quorum_with_space(context, *voter) && self.is_ready(context, *voter)
         });
-        if let Some(successor) = successors.first().filter(|_| context.now >= self.leading.next_transfer_at) {
+        if context.now >= self.leading.next_transfer_at
+            && let Some(successor) = successors.first()
+        {
             self.core.transfer(context.now, *successor);
             self.pause_transfers(context);
         }
