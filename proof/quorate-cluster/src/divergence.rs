@@ -46,10 +46,37 @@ pub(crate) trait Replicas {
     async fn alarm(&mut self, machine: u64) -> Played<String>;
     async fn leads(&mut self, machine: u64, group: u64) -> Played<bool>;
     async fn is_stained(&mut self, machine: u64, group: u64) -> Option<bool>;
+    /// A number that grows with each snapshot that the node installs.
+    async fn snapshots_installed(&mut self, machine: u64) -> Option<u64>;
     /// Returns false if the command is too new.
     async fn propose(&mut self, machine: u64, group: u64, mark: Mark) -> Result<bool, String>;
     async fn compare(&mut self, machine: u64, group: u64) -> Result<Verification, String>;
     async fn refill(&mut self, machine: u64, group: u64) -> Result<Refilled, String>;
+}
+
+/// The machines that will have the checksum of a response, each with its number of installed snapshots. The next one drops that checksum.
+struct Witnesses(BTreeMap<u64, Option<u64>>);
+
+impl Witnesses {
+    async fn of(nodes: &mut impl Replicas, machines: &[u64]) -> Self {
+        let mut installed = BTreeMap::new();
+        for machine in machines {
+            installed.insert(*machine, nodes.snapshots_installed(*machine).await);
+        }
+        Self(installed)
+    }
+
+    /// Those that are not known to have installed a snapshot since.
+    async fn remaining(&self, nodes: &mut impl Replicas) -> Vec<u64> {
+        let mut remaining = Vec::new();
+        for (machine, before) in &self.0 {
+            let now = nodes.snapshots_installed(*machine).await;
+            if before.is_none() || now <= *before {
+                remaining.push(*machine);
+            }
+        }
+        remaining
+    }
 }
 
 /// Draws acts that belong together. Others may come between them.
@@ -202,6 +229,7 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, act: Act) -> Playe
     if !is_late {
         with_defect(arm);
     }
+    let witnesses = Witnesses::of(nodes, &holders).await;
     until(nodes, Promise::Serves, async |nodes| Ok(nodes.propose(machine, group, Mark::Bait).await.err()))
         .await?;
     nodes.pass(PAUSE).await;
@@ -218,11 +246,11 @@ async fn diverge(nodes: &mut impl Replicas, mut machine: u64, act: Act) -> Playe
     } else if with_defect(|defect| holders.iter().any(|holder| !defect.applied.contains(holder))) {
         deployment(|all| all.is_blurred = true);
     }
-    await_alarm(nodes, act).await.map(|()| true)
+    await_alarm(nodes, act, &witnesses).await.map(|()| true)
 }
 
 /// The machine with the defect raises the alarm, and no other does. It gives up the leadership, and keeps the alarm in a restart.
-async fn await_alarm(nodes: &mut impl Replicas, act: Act) -> Played {
+async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses) -> Played {
     let Defect { machine, group, index, in_state, in_response, .. } = with_defect(|defect| defect.clone());
     let is_late = act.has("found-by=restart");
     let words = if is_late { "before its restart" } else { "in the minority" };
@@ -240,7 +268,17 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act) -> Played {
             with_defect(|defect| defect.is_outvoted = !is_late);
             return Ok(None);
         }
-        let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false);
+        let is_gone = if in_state {
+            nodes.is_stained(machine, group).await == Some(false)
+        } else {
+            // States that agree cannot decide between two responses, so only the witnesses can.
+            let remaining = witnesses.remaining(nodes).await;
+            if remaining.len() < witnesses.0.len() && has_index && text.contains("no majority") {
+                nodes.count("wrong responses with too few witnesses");
+                return Ok(None);
+            }
+            text.is_empty() && (!remaining.contains(&machine) || remaining == [machine])
+        };
         Ok((!is_gone).then(|| format!("machine {machine} is wrong at {index:?}, leads: {leads}, and says {text:?}; others say {alarms:?}")))
     })
     .await?;

@@ -90,6 +90,10 @@ impl Replicas for Play<'_> {
         answer(read).await.ok()
     }
 
+    async fn snapshots_installed(&mut self, machine: u64) -> Option<u64> {
+        Some(self.status(machine).await.ok()?.counters.snapshots_installed)
+    }
+
     async fn propose(&mut self, machine: u64, group: u64, mark: Mark) -> Result<bool, String> {
         match self.cluster.clients.write(machine, group, Load::Marked(mark), false).await {
             Ok(Ok(_)) => Ok(true),

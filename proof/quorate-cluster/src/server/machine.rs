@@ -17,6 +17,9 @@ const END_MAX: Duration = Duration::from_secs(30);
 /// Lines of a log that a report shows.
 const LOG_LINES: usize = 4;
 
+/// What a node logs when it has installed a snapshot.
+const INSTALLED: &str = "installed a snapshot";
+
 /// The free space of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FreeSpace {
@@ -228,8 +231,12 @@ impl Machine {
         let reported = std::mem::replace(&mut self.reported, log.len());
         let leader =
             |at| log.get(..at)?.rsplit_once("a leader is known leader=")?.1.split(' ').next()?.parse().ok();
-        let installed = log.match_indices("installed a snapshot").filter(|(at, _)| *at >= reported);
+        let installed = log.match_indices(INSTALLED).filter(|(at, _)| *at >= reported);
         installed.map(|(at, _)| leader(at).unwrap_or(0)).collect()
+    }
+
+    pub(crate) fn snapshots_installed(&self) -> u64 {
+        self.backend.log(self).matches(INSTALLED).count() as u64
     }
 
     /// The end of the log since the last start.

@@ -107,6 +107,10 @@ impl Replicas for World {
         Some(self.call::<Value>(machine, "/v1/query", json!("mark")).ok()?.get("spot")? == STAIN)
     }
 
+    async fn snapshots_installed(&mut self, machine: u64) -> Option<u64> {
+        Some(self.machine(machine as u8).snapshots_installed())
+    }
+
     async fn propose(&mut self, machine: u64, _: u64, mark: Mark) -> Result<bool, String> {
         match self.call::<Value>(machine, "/v1/command", json!({"key": "mark", "mark": mark})) {
             Err(error) if error.contains("too_new") => Ok(false),
