@@ -1,6 +1,7 @@
 //! The acts `diverge`, `deploy` and `use-added` of `service` and `fleet`: replicas that compute something else, and other releases.
 
 pub(crate) mod application;
+mod witnesses;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use quorate_check::rng::SeededRng;
 use quorate_node::{Refilled, Verification};
 
 use self::application::{Defect, EXTENDED, FIRST, Mark, REDUCED, STAIN, deployment, release_of};
+use self::witnesses::{Testimony, Witnesses};
 use crate::acts::{Act, Verb};
 use crate::faults;
 use crate::promise::{Promise, Trouble, Verdict, broken, ensure};
@@ -52,31 +54,6 @@ pub(crate) trait Replicas {
     async fn propose(&mut self, machine: u64, group: u64, mark: Mark) -> Result<bool, String>;
     async fn compare(&mut self, machine: u64, group: u64) -> Result<Verification, String>;
     async fn refill(&mut self, machine: u64, group: u64) -> Result<Refilled, String>;
-}
-
-/// The machines that will have the checksum of a response, each with its number of installed snapshots. The next one drops that checksum.
-struct Witnesses(BTreeMap<u64, Option<u64>>);
-
-impl Witnesses {
-    async fn of(nodes: &mut impl Replicas, machines: &[u64]) -> Self {
-        let mut installed = BTreeMap::new();
-        for machine in machines {
-            installed.insert(*machine, nodes.snapshots_installed(*machine).await);
-        }
-        Self(installed)
-    }
-
-    /// Those that are not known to have installed a snapshot since.
-    async fn remaining(&self, nodes: &mut impl Replicas) -> Vec<u64> {
-        let mut remaining = Vec::new();
-        for (machine, before) in &self.0 {
-            let now = nodes.snapshots_installed(*machine).await;
-            if before.is_none() || now <= *before {
-                remaining.push(*machine);
-            }
-        }
-        remaining
-    }
 }
 
 /// Draws acts that belong together. Others may come between them.
@@ -268,17 +245,16 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
             with_defect(|defect| defect.is_outvoted = !is_late);
             return Ok(None);
         }
-        let is_gone = if in_state {
-            nodes.is_stained(machine, group).await == Some(false)
-        } else {
-            // States that agree cannot decide between two responses, so only the witnesses can.
-            let remaining = witnesses.remaining(nodes).await;
-            if remaining.len() < witnesses.0.len() && has_index && text.contains("no majority") {
-                nodes.count("wrong responses with too few witnesses");
-                return Ok(None);
-            }
-            text.is_empty() && (!remaining.contains(&machine) || remaining == [machine])
-        };
+        // States that agree cannot decide between two responses, so only the witnesses can.
+        let testimony = if in_state { Testimony::Majority } else { witnesses.against(nodes, machine).await };
+        if testimony == Testimony::Minority && has_index && text.contains("no majority") && !alarms.is_empty() {
+            nodes.count("wrong responses with too few witnesses");
+            // A group is not refilled without a majority.
+            deployment(|all| all.is_blurred |= group != 0);
+            return Ok(None);
+        }
+        let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false)
+            || testimony == Testimony::Nobody && text.is_empty();
         Ok((!is_gone).then(|| format!("machine {machine} is wrong at {index:?}, leads: {leads}, and says {text:?}; others say {alarms:?}")))
     })
     .await?;

@@ -52,8 +52,9 @@ pub(crate) struct Play<'a> {
     pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
-    /// The time by which a slow disk has stored the bursts.
-    pub(crate) bursts_stored_at: Instant,
+    /// The commands of the bursts that a slow disk may still have to store.
+    burst_commands: u32,
+    last_burst_at: Instant,
     pub(crate) balance: Balance,
     pub(crate) import: Option<Import>,
 }
@@ -78,7 +79,8 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             backups,
             dead,
             bloated,
-            bursts_stored_at: Instant::now(),
+            burst_commands: 0,
+            last_burst_at: Instant::now(),
             balance,
             import,
         };
@@ -265,10 +267,19 @@ impl Play<'_> {
         }
     }
 
+    /// The time that the slowest disk may still need for the bursts. It may have become slower since.
+    pub(crate) fn backlog(&self) -> Duration {
+        let time = record::faults(|faults| faults.longest_sync()) * BURST_SYNCS * self.burst_commands;
+        time.saturating_sub(self.last_burst_at.elapsed())
+    }
+
     pub(crate) async fn burst(&mut self, group: GroupId, commands: u64) {
+        if self.backlog().is_zero() {
+            self.burst_commands = 0;
+        }
         for _ in 0..commands {
-            let time = record::faults(|faults| faults.longest_sync()) * BURST_SYNCS;
-            self.bursts_stored_at = self.bursts_stored_at.max(Instant::now()) + time;
+            self.burst_commands += 1;
+            self.last_burst_at = Instant::now();
             let node = self.caller();
             drop(self.cluster.clients.write(node, group, Load::Passing("b".repeat(BURST_BYTES)), false));
             sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;

@@ -114,11 +114,8 @@ impl World {
             }
             let Some((promise, number, what)) = late else { return Ok(()) };
             let now = self.backend.now();
-            if now > deadline
-                && (now > deadline + IDLE_PROBE_INTERVAL
-                    || promise != Promise::Truth
-                    || !self.hangs_while_idle(number)?)
-            {
+            let may_await_probe = promise == Promise::Truth && now <= deadline + IDLE_PROBE_INTERVAL;
+            if now > deadline && !(may_await_probe && self.hangs_while_idle(number)?) {
                 let words = self.machine(number).last_words();
                 return overdue(promise, format!("machine {number} {what}:\n{words}"));
             }

@@ -47,6 +47,8 @@ struct Cluster {
     last_leader: Option<Uid>,
     /// Why nothing is promised any more.
     given_up: Option<String>,
+    /// Whether an older copy has completed a quorum unnoticed, so that members may have applied different entries.
+    may_have_forked: bool,
 }
 
 /// A data directory.
@@ -217,6 +219,10 @@ impl Model {
     /// Everything that a cluster has acknowledged.
     pub(crate) fn writes(&self, cluster: &str) -> Writes {
         self.clusters.get(cluster).map(|cluster| cluster.writes.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn may_have_forked(&self, cluster: &str) -> bool {
+        self.clusters.get(cluster).is_some_and(|cluster| cluster.may_have_forked)
     }
 
     /// Whether nothing is promised for a cluster any more.
@@ -438,6 +444,7 @@ impl Model {
             });
             // The copy does not remember its own later starts.
             if is_needed && !running.iter().any(|other| *other != uid && has_met(other)) {
+                cluster.may_have_forked = true;
                 cluster
                     .given_up
                     .get_or_insert_with(|| format!("no member can know that {uid} is an older copy"));

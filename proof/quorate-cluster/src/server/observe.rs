@@ -86,9 +86,8 @@ impl World {
         let alarms =
             node.get("alarms").and_then(Value::as_array).into_iter().flatten().filter_map(alarm).collect();
         let report = Report { uid, cluster, alarms, body };
-        // After an older copy has completed a quorum, the members may really have applied different entries.
-        let is_given_up = report.cluster.as_ref().is_some_and(|cluster| self.model.is_given_up(cluster));
-        if !is_given_up && let Some((_, text)) = report.alarms.iter().find(|(kind, _)| kind == "diverged") {
+        let may_differ = report.cluster.as_ref().is_some_and(|cluster| self.model.may_have_forked(cluster));
+        if !may_differ && let Some((_, text)) = report.alarms.iter().find(|(kind, _)| kind == "diverged") {
             judge_alarm(number.into(), text)?;
         }
         Ok(Some(report))
