@@ -1,6 +1,7 @@
 //! The workload `fleet`: simulated nodes with many groups, whose replicas report each command to a model.
 
 mod any_fleet;
+mod backlog;
 mod backups;
 mod balance;
 mod checks;

@@ -431,7 +431,7 @@ impl Play<'_> {
     pub(crate) async fn write(&self, node: Machine, group: GroupId) -> Result<View, Violation> {
         let write = || self.cluster.clients.write(node, group, self.load(group), group < CROWD + SAMPLE);
         let attempt = async || answer(write()).await.map_err(|error| format!("node {node} gets: {error}"));
-        self.explained(group, within(TIMEOUT + self.backlog(), Promise::Serves, attempt).await).await
+        self.explained(group, within(TIMEOUT + self.backlog.time(), Promise::Serves, attempt).await).await
     }
 
     /// The load of a command that the group must accept.

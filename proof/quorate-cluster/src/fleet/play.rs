@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::acts::{Act, Verb, Workload, digits};
 use crate::divergence::{self, end_defect, keeps_defect};
+use crate::fleet::backlog::Backlog;
 use crate::fleet::backups::Backup;
 use crate::fleet::balance::Balance;
 use crate::fleet::checks::answer;
@@ -31,9 +32,6 @@ use crate::simulation::events::{self, note};
 pub(crate) const CROWD: GroupId = 100;
 /// Size of a command of `burst`, in bytes.
 const BURST_BYTES: usize = 4 << 10;
-/// Syncs for each command of a burst. A segment here holds two such commands, and takes four
-/// syncs to begin. After a failover, the clients send each command again.
-const BURST_SYNCS: u32 = 4;
 /// Maximum duration of `wait`.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -52,9 +50,7 @@ pub(crate) struct Play<'a> {
     pub(crate) dead: Option<Machine>,
     /// The groups that may be over their quota.
     pub(crate) bloated: BTreeSet<GroupId>,
-    /// The commands of the bursts that a slow disk may still have to store.
-    burst_commands: u32,
-    last_burst_at: Instant,
+    pub(crate) backlog: Backlog,
     pub(crate) balance: Balance,
     pub(crate) import: Option<Import>,
 }
@@ -79,8 +75,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
             backups,
             dead,
             bloated,
-            burst_commands: 0,
-            last_burst_at: Instant::now(),
+            backlog: Backlog::new(),
             balance,
             import,
         };
@@ -257,6 +252,7 @@ impl Play<'_> {
         }
         self.is_calm = false;
         self.balance.is_disturbed |= verb != Verb::Heal;
+        self.backlog.count();
         self.cluster.inflict(verb, node, number);
     }
 
@@ -267,19 +263,9 @@ impl Play<'_> {
         }
     }
 
-    /// The time that the slowest disk may still need for the bursts. It may have become slower since.
-    pub(crate) fn backlog(&self) -> Duration {
-        let time = record::faults(|faults| faults.longest_sync()) * BURST_SYNCS * self.burst_commands;
-        time.saturating_sub(self.last_burst_at.elapsed())
-    }
-
     pub(crate) async fn burst(&mut self, group: GroupId, commands: u64) {
-        if self.backlog().is_zero() {
-            self.burst_commands = 0;
-        }
         for _ in 0..commands {
-            self.burst_commands += 1;
-            self.last_burst_at = Instant::now();
+            self.backlog.add_command();
             let node = self.caller();
             drop(self.cluster.clients.write(node, group, Load::Passing("b".repeat(BURST_BYTES)), false));
             sleep(Duration::from_millis(self.random.pick([0, 0, 0, 5]))).await;
