@@ -95,7 +95,7 @@ impl Clients {
                 fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
             let is_added = load == Load::Marked(Mark::Added);
             let variant = (id_of(node), std::mem::discriminant(&load));
-            let is_first_use = record::with(|record| !record.used_variants.contains(&variant));
+            let is_first_use = is_first_use(node, &load);
             let command = Command { group, id: before.id, load };
             // On slow disks, a commit takes longer than the usual timeout.
             let within = REQUEST_TIMEOUT.max(record::faults(|faults| faults.longest_sync()) * 4);
@@ -224,6 +224,11 @@ async fn change_on(fleet: &AnyFleet, group: GroupId, change: Change, index: u64)
     }
     result.iter().for_each(|()| count(event, 1));
     result.inspect_err(|error| failed(&before, error))
+}
+
+/// Whether a node has acknowledged no command of this variant yet.
+pub(crate) fn is_first_use(node: Machine, load: &Load) -> bool {
+    record::with(|record| !record.used_variants.contains(&(id_of(node), std::mem::discriminant(load))))
 }
 
 fn names_other_release(error: &GroupError, node: Machine) -> bool {

@@ -1,6 +1,9 @@
 //! The cluster version: it rises only on request, only if all members run, and never falls.
 
+use crate::divergence::application::release_of;
 use crate::fleet::checks::{answer, unless, until};
+use crate::fleet::clients::is_first_use;
+use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
@@ -38,6 +41,14 @@ impl Play<'_> {
         // A recovery keeps only what its survivor has, so a check must come first.
         self.is_calm = false;
         ensure(is_right, Promise::Version, || format!("{raised:?}, and the stopped member is {down:?}"))
+    }
+
+    /// Whether a node may refuse a command until a member of another release returns. By position, the first use of a variant needs each release.
+    pub(crate) fn may_await_release(&self, node: Machine, load: &Load) -> bool {
+        let is_by_position = versions(|versions| versions.is_upgraded && !versions.is_raised);
+        let present = Vec::from_iter(self.cluster.callers().into_iter().chain([node]).map(release_of));
+        let is_absent = |member| !present.contains(&release_of(member));
+        is_by_position && is_first_use(node, load) && self.cluster.ids().into_iter().any(is_absent)
     }
 
     pub(crate) async fn check_version(&self) -> Verdict {
