@@ -62,7 +62,7 @@ mod snapshots;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 
 use bytes::Bytes;
@@ -110,6 +110,8 @@ struct SharedLogInner {
     /// Locked before the state of the log.
     table: Mutex<GroupTable>,
     hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Whether a caller has seen no space, and may wait for the hook. The space can be back before the writer looks.
+    has_lacked_space: AtomicBool,
     /// Size of the files for future segments, in bytes; written by the writer.
     spare_bytes: AtomicU64,
     /// Size of the largest snapshot, in bytes. Entries leave that much free too.
@@ -227,6 +229,7 @@ pub fn open<D: Directory>(directory: D, owner: Owner, options: Options) -> Resul
     let inner = SharedLogInner {
         table: Mutex::new(table),
         hook: OnceLock::new(),
+        has_lacked_space: AtomicBool::new(false),
         spare_bytes: AtomicU64::new(0),
         snapshot_bytes: snapshots.largest(),
         left_free,
@@ -466,7 +469,11 @@ impl<D: Directory> SharedLog<D> {
     /// Whether the disk has space for more entries. Append none while it has not: votes and purges would wait behind them.
     pub fn has_space(&self) -> bool {
         let state = self.log.shared.lock();
-        self.free_for_entries(&state) > state.queued
+        let has_space = self.free_for_entries(&state) > state.queued;
+        if !has_space {
+            self.inner.has_lacked_space.store(true, Ordering::Relaxed);
+        }
+        has_space
     }
 
     /// Lets [`has_space`](Self::has_space) keep this many more bytes free, for states that are stored on the same disk.

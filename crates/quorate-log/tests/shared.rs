@@ -38,6 +38,18 @@ fn files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
+fn the_hook_is_called_for_space_that_returns_between_two_steps() {
+    let Opened { log, mut writer, .. } = open(&SimDisk::new(1));
+    let (called, calls) = mpsc::channel();
+    log.on_durable(move || _ = called.send(()));
+    log.leave_free(u64::MAX);
+    assert!(!log.has_space());
+    log.leave_free(0);
+    writer.step().and_then(|_| writer.step()).unwrap();
+    assert_eq!(calls.try_iter().count(), 1);
+}
+
+#[test]
 fn files_that_wait_for_reuse_count_for_the_limit() {
     for (limit, quota) in [(LIMIT, u64::MAX), (4 * LIMIT, 3 * LIMIT)] {
         let (disk, mut options) = (SimDisk::new(1), Options::with_limit(LIMIT));

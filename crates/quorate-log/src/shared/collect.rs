@@ -108,8 +108,10 @@ impl<D: Directory> Layer for Collector<D> {
             let state = shared.lock();
             (state.durable, state.end())
         };
-        let now = (durable, self.log.has_space());
-        if std::mem::replace(&mut self.notified, now) != now {
+        let has_space = self.log.has_space();
+        let has_returned = has_space && self.log.inner.has_lacked_space.swap(false, Ordering::Relaxed);
+        let now = (durable, has_space);
+        if std::mem::replace(&mut self.notified, now) != now || has_returned {
             self.log.notify();
         }
         // Copy faster than the groups write. It is an error only if the log is closed.
