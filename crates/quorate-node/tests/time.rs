@@ -148,6 +148,28 @@ fn a_step_of_the_date_that_could_not_be_stored_is_stored_later() {
 }
 
 #[test]
+fn the_time_goes_on_at_once_if_a_voter_returns_in_place_of_another() {
+    let mut cluster = TestCluster::start(1, 3, Timers::program().heartbeat(SECOND / 10));
+    let leader = cluster.leader();
+    let returning = leader % 3 + 1;
+    let leaving = returning % 3 + 1;
+    error_ms(&mut cluster);
+    cluster.kill(returning);
+    cluster.pass(20 * SECOND);
+    let before = error_ms(&mut cluster);
+
+    // The round for this command begins while neither voter responds.
+    cluster.cut(&[leaving]);
+    cluster.spawn(leader, |node| async move { drop(node.propose(u64::MAX).await) });
+    cluster.pass(SECOND / 20);
+    cluster.restart(returning);
+    cluster.pass(3 * SECOND);
+
+    let loss = before - error_ms(&mut cluster);
+    assert!(loss < 600, "{loss} ms");
+}
+
+#[test]
 fn a_new_member_knows_the_time_when_it_is_ready() {
     let mut cluster = start::<Timers>();
     error_ms(&mut cluster);

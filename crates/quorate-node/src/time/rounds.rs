@@ -174,6 +174,12 @@ impl<'a> TimeRounds<'a> {
                 next = timeout_at(deadline, self.requests.next()) => next,
                 () = ready(()), if !awaits_voters && has_commands => break,
                 () = self.time.until_requested(), if !awaits_voters => break,
+                // A voter whose request has failed may be back, while the round waits for one that is cut off.
+                () = sleep(timeouts.heartbeat), if !round.has_quorum => {
+                    let unread = members.iter().filter(|(id, _)| !round.readings.members.contains_key(id));
+                    unread.for_each(|(id, member)| self.send(*id, member, has_commands));
+                    continue;
+                }
             };
             let Ok(Some((id, number, response))) = next else { break };
             self.receive(&mut round, id, number, response);
