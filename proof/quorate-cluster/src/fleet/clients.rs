@@ -228,7 +228,8 @@ async fn change_on(fleet: &AnyFleet, group: GroupId, change: Change, index: u64)
 
 /// Whether a node has acknowledged no command of this variant yet.
 pub(crate) fn is_first_use(node: Machine, load: &Load) -> bool {
-    record::with(|record| !record.used_variants.contains(&(id_of(node), std::mem::discriminant(load))))
+    let variant = (id_of(node), std::mem::discriminant(load));
+    record::with(|record| !record.used_variants.contains(&variant))
 }
 
 fn names_other_release(error: &GroupError, node: Machine) -> bool {
