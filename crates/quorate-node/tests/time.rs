@@ -170,6 +170,27 @@ fn the_time_goes_on_at_once_if_a_voter_returns_in_place_of_another() {
 }
 
 #[test]
+fn a_short_absence_of_a_needed_voter_costs_little_time() {
+    let mut cluster = TestCluster::start(1, 5, Timers::program().heartbeat(SECOND / 10));
+    let leader = cluster.leader();
+    let followers = Vec::from_iter(cluster.ids().into_iter().filter(|id| *id != leader));
+    error_ms(&mut cluster);
+    cluster.pass(2 * SECOND);
+    cluster.cut(&followers[..2]);
+    let before = error_ms(&mut cluster);
+
+    // The round for this command reads two clocks at once, and the third much later.
+    cluster.kill(followers[2]);
+    cluster.spawn(leader, |node| async move { drop(node.propose(u64::MAX).await) });
+    cluster.pass(SECOND * 6 / 10);
+    cluster.restart(followers[2]);
+    cluster.pass(3 * SECOND);
+
+    let loss = before - error_ms(&mut cluster);
+    assert!(loss < 300, "{loss} ms");
+}
+
+#[test]
 fn a_new_member_knows_the_time_when_it_is_ready() {
     let mut cluster = start::<Timers>();
     error_ms(&mut cluster);

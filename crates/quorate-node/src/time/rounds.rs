@@ -168,6 +168,7 @@ impl<'a> TimeRounds<'a> {
             if is_full { timeouts.heartbeat.max(timeouts.election_min / 5) } else { timeouts.heartbeat };
         let mut deadline = Instant::now() + timeouts.election_max;
         let mut awaits_voters = true;
+        let mut retried = BTreeSet::new();
         loop {
             let next = tokio::select! {
                 biased;
@@ -176,13 +177,22 @@ impl<'a> TimeRounds<'a> {
                 () = self.time.until_requested(), if !awaits_voters => break,
                 // A voter whose request has failed may be back, while the round waits for one that is cut off.
                 () = sleep(timeouts.heartbeat), if !round.has_quorum => {
-                    let unread = members.iter().filter(|(id, _)| !round.readings.members.contains_key(id));
-                    unread.for_each(|(id, member)| self.send(*id, member, has_commands));
+                    for (id, member) in &members {
+                        if round.readings.voters.contains(id) && self.has_failed(*id) {
+                            retried.insert(*id);
+                            self.send(*id, member, has_commands);
+                        }
+                    }
                     continue;
                 }
             };
             let Ok(Some((id, number, response))) = next else { break };
+            // The other readings are older by now, and the time would lose the difference. So the next round reads all again.
+            let starts_over = response.is_ok() && retried.contains(&id) && !round.has_quorum;
             self.receive(&mut round, id, number, response);
+            if starts_over {
+                break;
+            }
             if number != self.number {
                 members.get(&id).into_iter().for_each(|member| self.send(id, member, has_commands));
             }
@@ -205,6 +215,11 @@ impl<'a> TimeRounds<'a> {
             }
         }
         round
+    }
+
+    /// Whether the last request to a member has failed, and no other is in flight.
+    fn has_failed(&self, id: NodeId) -> bool {
+        self.silent.contains(&id) && !self.asked.contains_key(&id)
     }
 
     /// Adds a member's response to the request of round `number`.
