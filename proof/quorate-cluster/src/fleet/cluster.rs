@@ -287,12 +287,17 @@ impl<'a> Cluster<'a> {
     /// The fit nodes that reach each node which the fit ones may follow.
     pub(crate) fn callers(&self) -> Vec<Machine> {
         let healthy = self.healthy();
-        let is_blocked =
-            |from, to| record::faults(|faults| faults.is_blocked(from, to)) || self.refuses(from, to);
-        let is_cut = |one, other| is_blocked(one, other) || is_blocked(other, one);
+        let is_cut = |one, other| self.is_cut(one, other);
         let heard: Vec<_> =
             self.ids().into_iter().filter(|id| healthy.iter().any(|to| !is_cut(*id, *to))).collect();
         healthy.into_iter().filter(|id| !heard.iter().any(|other| is_cut(*id, *other))).collect()
+    }
+
+    /// Whether a link fails in either direction.
+    pub(crate) fn is_cut(&self, one: Machine, other: Machine) -> bool {
+        let is_blocked =
+            |from, to| record::faults(|faults| faults.is_blocked(from, to)) || self.refuses(from, to);
+        is_blocked(one, other) || is_blocked(other, one)
     }
 
     /// Whether a running node without file descriptors may refuse all connections with another one, which has started since.

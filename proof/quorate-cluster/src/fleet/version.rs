@@ -46,7 +46,9 @@ impl Play<'_> {
     /// Whether a node may refuse a command until a member of another release returns. By position, the first use of a variant needs each release.
     pub(crate) fn may_await_release(&self, node: Machine, load: &Load) -> bool {
         let is_by_position = versions(|versions| versions.is_upgraded && !versions.is_raised);
-        let present = Vec::from_iter(self.cluster.callers().into_iter().chain([node]).map(release_of));
+        let answers =
+            |id: &Machine| *id == node || self.cluster.works(*id) && !self.cluster.is_cut(node, *id);
+        let present = Vec::from_iter(self.cluster.ids().into_iter().filter(answers).map(release_of));
         let is_absent = |member| !present.contains(&release_of(member));
         is_by_position && is_first_use(node, load) && self.cluster.ids().into_iter().any(is_absent)
     }
