@@ -467,11 +467,16 @@ impl<D: Directory> SharedLog<D> {
     }
 
     /// Whether the disk has space for more entries. Append none while it has not: votes and purges would wait behind them.
+    ///
+    /// After `false`, the hook of [`on_durable`](Self::on_durable) is called when space returns. This call may run the hook of
+    /// [`Writer::on_work`].
     pub fn has_space(&self) -> bool {
         let state = self.log.shared.lock();
         let has_space = self.free_for_entries(&state) > state.queued;
-        if !has_space {
-            self.inner.has_lacked_space.store(true, Ordering::Relaxed);
+        // The free space is the writer's last measurement. A reserve can grow while the writer sleeps, and then callers append nothing
+        // that would wake it. So wake it here: it polls the disk while the flag is set.
+        if !has_space && !self.inner.has_lacked_space.swap(true, Ordering::Relaxed) {
+            self.log.shared.wake(state);
         }
         has_space
     }

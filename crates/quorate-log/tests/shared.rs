@@ -50,6 +50,36 @@ fn the_hook_is_called_for_space_that_returns_between_two_steps() {
 }
 
 #[test]
+fn an_idle_writer_polls_after_a_caller_finds_no_space() {
+    // Small segments hold so little that entries lack space here, although the writer itself does not.
+    const RESERVE: u64 = 64 << 20;
+    let disk = SimDisk::new(1);
+    disk.set_capacity(Some(2 * RESERVE + LIMIT));
+    let Opened { log, mut writer, .. } = open(&disk);
+    writer.step().and_then(|_| writer.idle()).unwrap();
+    assert!(log.has_space() && !writer.is_waiting());
+
+    let (wake, wakes) = mpsc::channel();
+    writer.on_work(move || _ = wake.send(()));
+    let (called, calls) = mpsc::channel();
+    log.on_durable(move || _ = called.send(()));
+    let changes = disk.changes();
+
+    log.leave_free(RESERVE);
+    assert!(!log.has_space());
+    assert_eq!(wakes.try_iter().count(), 1);
+    writer.idle().and_then(|()| writer.step()).unwrap();
+    assert!(writer.is_waiting());
+    assert_eq!(calls.try_iter().count(), 1);
+    assert_eq!(disk.changes(), changes, "a query writes nothing: even an overwrite can fail on a full disk");
+
+    disk.set_capacity(None);
+    writer.idle().and_then(|()| writer.step()).unwrap();
+    assert!(log.has_space() && !writer.is_waiting());
+    assert_eq!(calls.try_iter().count(), 1);
+}
+
+#[test]
 fn files_that_wait_for_reuse_count_for_the_limit() {
     for (limit, quota) in [(LIMIT, u64::MAX), (4 * LIMIT, 3 * LIMIT)] {
         let (disk, mut options) = (SimDisk::new(1), Options::with_limit(LIMIT));

@@ -135,6 +135,10 @@ impl<D: Directory> Layer for Collector<D> {
         }
     }
 
+    fn needs_polling(&self) -> bool {
+        self.log.inner.has_lacked_space.load(Ordering::Relaxed)
+    }
+
     fn failed(&self) {
         self.log.notify();
     }
