@@ -333,12 +333,17 @@ impl<'a> Cluster<'a> {
 
     /// Whether a node runs, and no fault but a full disk hinders it.
     pub(crate) fn works(&self, id: Machine) -> bool {
+        self.can_answer(id) && !record::faults(|faults| faults.is_cut_off(id))
+    }
+
+    /// Whether a node runs and its disk works. Ignores its links.
+    pub(crate) fn can_answer(&self, id: Machine) -> bool {
         let runs = |node: &Node| {
             node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.loses_power
         };
         self.nodes.get(&id).is_some_and(runs)
             && !record::with(|record| record.failed.contains(&id))
-            && record::faults(|faults| faults.of(id).has_working_disk() && !faults.is_cut_off(id))
+            && record::faults(|faults| faults.of(id).has_working_disk())
     }
 
     fn impose(&mut self) {

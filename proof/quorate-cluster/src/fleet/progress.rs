@@ -130,7 +130,7 @@ impl Play<'_> {
     }
 }
 
-fn is_broken(one: Machine, other: Machine) -> bool {
+pub(super) fn is_broken(one: Machine, other: Machine) -> bool {
     record::faults(|faults| {
         faults.is_broken(one, other) || one != other && faults.partial.lookups == Some(LookupFault::Wrong)
     })

@@ -6,6 +6,7 @@ use crate::fleet::clients::is_first_use;
 use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
 use crate::fleet::program::Machine;
+use crate::fleet::progress::is_broken;
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 
@@ -46,8 +47,8 @@ impl Play<'_> {
     /// Whether a node may refuse a command until a member of another release returns. By position, the first use of a variant needs each release.
     pub(crate) fn may_await_release(&self, node: Machine, load: &Load) -> bool {
         let is_by_position = versions(|versions| versions.is_upgraded && !versions.is_raised);
-        let answers =
-            |id: &Machine| *id == node || self.cluster.works(*id) && !self.cluster.is_cut(node, *id);
+        let is_linked = |id: Machine| !self.cluster.is_cut(node, id) && !is_broken(node, id);
+        let answers = |id: &Machine| *id == node || self.cluster.can_answer(*id) && is_linked(*id);
         let present = Vec::from_iter(self.cluster.ids().into_iter().filter(answers).map(release_of));
         let is_absent = |member| !present.contains(&release_of(member));
         is_by_position && is_first_use(node, load) && self.cluster.ids().into_iter().any(is_absent)
