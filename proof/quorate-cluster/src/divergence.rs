@@ -254,7 +254,7 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
             return Ok(None);
         }
         let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false)
-            || testimony == Testimony::Nobody && text.is_empty();
+            || testimony == Testimony::Missing && text.is_empty();
         Ok((!is_gone).then(|| format!("machine {machine} is wrong at {index:?}, leads: {leads}, and says {text:?}; others say {alarms:?}")))
     })
     .await?;

@@ -13,7 +13,7 @@ pub(super) enum Testimony {
     Majority,
     Minority,
     /// The machine itself has lost the checksum, or all others have.
-    Nobody,
+    Missing,
 }
 
 impl Witnesses {
@@ -35,7 +35,7 @@ impl Witnesses {
         }
         let others = remaining.iter().filter(|holder| **holder != machine).count();
         if others == 0 || !remaining.contains(&machine) {
-            Testimony::Nobody
+            Testimony::Missing
         } else if 2 * others > self.0.len() {
             Testimony::Majority
         } else {
