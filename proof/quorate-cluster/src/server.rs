@@ -13,6 +13,7 @@ mod failover;
 mod faults;
 mod features;
 mod http;
+mod idle;
 mod leases;
 mod machine;
 mod members;

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::acts::Workload;
 use crate::promise::{Promise, Trouble, fail, overdue};
+use crate::server::idle::IDLE_PROBE_INTERVAL;
 use crate::server::machine::FreeSpace;
 use crate::server::model::Uid;
 use crate::server::observe::Report;
@@ -25,9 +26,6 @@ const PREFERRED_TIMEOUTS: u32 = 20;
 
 /// Pause between two looks at it. It gives the leadership away again soon.
 const PREFERRED_PAUSE: Duration = Duration::from_millis(50);
-
-/// Interval at which an idle node measures its disks.
-const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Free space below which a node must report a full disk, in bytes.
 const FULL_BYTES: u64 = 1024 * 1024;
@@ -103,7 +101,8 @@ impl World {
         &mut self,
         steps: &[fn(&mut Self) -> Result<Late, Trouble>],
     ) -> Result<(), Trouble> {
-        let deadline = self.deadline();
+        let mut deadline = self.deadline();
+        let idle_deadline = deadline + IDLE_PROBE_INTERVAL;
         loop {
             self.observe()?;
             let mut late = None;
@@ -113,9 +112,11 @@ impl World {
                 }
             }
             let Some((promise, number, what)) = late else { return Ok(()) };
-            let now = self.backend.now();
-            let may_await_probe = promise == Promise::Truth && now <= deadline + IDLE_PROBE_INTERVAL;
-            if now > deadline && !(may_await_probe && self.hangs_while_idle(number)?) {
+            // The time to report a hang begins with the node's next write or probe.
+            if promise == Promise::Truth && self.hangs_while_idle(number)? {
+                deadline = self.deadline().min(idle_deadline);
+            }
+            if self.backend.now() > deadline {
                 let words = self.machine(number).last_words();
                 return overdue(promise, format!("machine {number} {what}:\n{words}"));
             }
@@ -319,23 +320,6 @@ impl World {
             return self.false_hope(number, report);
         };
         Some(format!("{lie}; its alarms are {kinds:?}"))
-    }
-
-    /// Whether the disk of a node hangs, but the node gets no entries: its leader refuses the writes of the check for the full disks of others.
-    fn hangs_while_idle(&mut self, number: u8) -> Result<bool, Trouble> {
-        let Some(report) = self.report(number)? else { return Ok(false) };
-        let has_leader = report.alarms.iter().all(|(kind, _)| kind != "no_leader");
-        let awake = self.awake_uids();
-        let mut with_space = awake.clone();
-        for other in self.awake() {
-            if self.machine(other).space == FreeSpace::None {
-                with_space.remove(&self.uid(other));
-            }
-        }
-        let is_refused = self.model.must_serve(&awake).contains(&report.uid)
-            && self.model.must_serve(&with_space).is_empty();
-        let machine = self.machine(number);
-        Ok(machine.condition().hangs && machine.space != FreeSpace::None && has_leader && is_refused)
     }
 
     /// What a leader promises, although too few voters run with a disk that works.

@@ -46,7 +46,11 @@ impl World {
             return Ok(false);
         }
         self.note_running();
-        self.switch().map(|()| true)
+        self.switch()?;
+        if act.verb == Verb::Hang {
+            self.note_hang(number);
+        }
+        Ok(true)
     }
 
     /// Performs `lookups`. The members of a calm cluster have greeted each other, so they must go on with the addresses that they know.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::faults::{Condition, Faults};
 use crate::server::backend::{Backend, Outcome, Process, Signal};
+use crate::server::idle::WriteProgress;
 use crate::simulation;
 
 /// Maximum time for a process to shut down. The server's own limits are shorter.
@@ -50,6 +51,8 @@ pub(crate) struct Machine {
     pub(crate) has_expired: bool,
     /// Whether its power will fail at one of the next changes of its files.
     pub(crate) loses_power: bool,
+    /// How far its node had written when its disk last began to hang.
+    pub(crate) progress_at_hang: Option<WriteProgress>,
     /// The flags that the operator has added to its last start, if there was one.
     pub(crate) started_with: Option<Vec<String>>,
     /// Bytes of the log that [`new_snapshots`](Self::new_snapshots) has returned.
@@ -80,6 +83,7 @@ impl Machine {
             certified: None,
             has_expired: false,
             loses_power: false,
+            progress_at_hang: None,
             started_with: None,
             reported: 0,
             process: None,
