@@ -189,7 +189,11 @@ impl<L: RaftLeaderId> Replica<L> {
             progress.mode == Mode::Snapshot && !self.attributes_of(id).log_only
         };
         let fails = self.is_log_only() && leader.peers.iter().any(lacks);
-        let successors = || leader.peers.iter().filter(|(id, _)| effective.is_successor(id));
+        let is_better = |id| {
+            let rank = self.attributes_of(id).rank();
+            rank > own || fails || rank.0 && effective.is_last_resort(&self.id)
+        };
+        let successors = || leader.peers.iter().filter(|(id, _)| effective.is_successor(id) && is_better(id));
         let is_predecessor = |id| leader.predecessor.as_ref() == Some(id);
         let has_alternative = successors().any(|(id, progress)| {
             !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, leader, progress))
@@ -198,9 +202,7 @@ impl<L: RaftLeaderId> Replica<L> {
             .filter(|(id, progress)| is_ready(progress) && !(is_predecessor(id) && has_alternative));
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
-        let better =
-            ranked.filter(|(rank, _)| *rank > own || fails || rank.0 && effective.is_last_resort(&self.id));
-        let best = better.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
+        let best = ranked.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }
 

@@ -86,3 +86,17 @@ fn failures_are_forgotten_when_the_voter_gains_entries() {
     cluster.run(30 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
 }
+
+#[test]
+fn the_predecessor_does_not_wait_for_another_log_only_voter() {
+    let mut cluster = with_nodes(3, Cluster::<Std>::new(Options::default(), 1, None));
+    for id in [2, 3] {
+        cluster.set_attributes(id, VoterAttributes { log_only: true, priority: 0 });
+    }
+    cluster.initialize(1, [1, 2, 3].into());
+    cluster.run(200);
+
+    cluster.transfer(1, 3);
+    cluster.run(TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(1));
+}
