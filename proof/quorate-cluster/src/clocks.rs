@@ -43,6 +43,10 @@ const FIRST_ROUND_MAX: Duration = Duration::from_millis(300);
 /// What a stop of all members may cost.
 const RESTART_LOSS: Duration = Duration::from_millis(1500);
 
+/// The commands of a stream, and the pause after each.
+const STREAM_COMMANDS: u32 = 300;
+const STREAM_PAUSE: Duration = Duration::from_millis(5);
+
 /// Sizes of jumps, in milliseconds.
 const JUMPS: [i64; 4] = [700, 8000, 120_000, 7_200_000];
 
@@ -127,7 +131,7 @@ impl Sequence {
     fn play(&mut self) -> Result<(), Violation> {
         self.pass(Duration::from_secs(2))?;
         for _ in 0..ACTS {
-            match self.rng.below(14) {
+            match self.rng.below(15) {
                 0..3 => self.change_wrong_clock(),
                 3 => self.slew(),
                 4 => self.correct_dates()?,
@@ -136,6 +140,7 @@ impl Sequence {
                 7 => self.bring_back_all(),
                 8 => self.jump_as_leader()?,
                 9 => self.swap_beside_slow_clock()?,
+                10 => self.stamp_often()?,
                 _ => self.replace_absent(),
             }
             let time = self.pick([0, 200, 1000, 3000, 8000]);
@@ -205,6 +210,24 @@ impl Sequence {
         let command = Command::GrantLease { ttl_ms: 1000, prefix: String::new() };
         self.cluster.spawn(id, |node| async move { drop(node.propose(command).await) });
         Ok(())
+    }
+
+    /// A stream of commands leaves little time between two rounds, so each round sees only a small part of a clock's error.
+    fn stamp_often(&mut self) -> Result<(), Violation> {
+        self.recover()?;
+        if let Some(&id) = self.wrong.first() {
+            let rate = self.pick([0, 500, 3000]);
+            self.set_rate(id, rate);
+        }
+        let Some((leader, _)) = self.leader else { return Ok(()) };
+        self.note(format_args!("{leader} gets a stream of commands"));
+        self.cluster.spawn(leader, |node| async move {
+            for _ in 0..STREAM_COMMANDS {
+                drop(node.propose(Command::GrantLease { ttl_ms: 1000, prefix: String::new() }).await);
+                tokio::time::sleep(STREAM_PAUSE).await;
+            }
+        });
+        self.pass(STREAM_PAUSE * STREAM_COMMANDS)
     }
 
     /// The time falls behind while a slow clock is needed. Then an absent voter, which has not seen that, takes the place of the one

@@ -37,6 +37,10 @@ const TOLERANCE: Duration = Duration::from_millis(25);
 /// Maximum slip that a round with stamps may add, and that a member may have acknowledged without storing it.
 pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 
+/// Rounds that do not wait for all voters may lose `1 / SLIP_BUDGET_PARTS` of the elapsed time. That covers the drift between two
+/// clocks that are not being slewed.
+const SLIP_BUDGET_PARTS: u32 = 1000;
+
 /// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
 const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -56,6 +60,8 @@ pub(super) struct Stopwatch {
     /// The newest time with which an entry may have been stamped.
     stamped: Duration,
     slip: Duration,
+    /// The slip that a round may add without waiting for further voters; at most [`SLIP_STEP`].
+    slip_budget: Duration,
     /// The median of the wall clocks at `time`. It decides nothing.
     date: Duration,
     anchors: BTreeMap<NodeId, Anchor>,
@@ -83,7 +89,8 @@ impl Stopwatch {
         let time = newest.map_or(stamped, |record| record.confirmed.max(stamped));
         let slip = records.values().map(|record| record.slip).max().unwrap_or_default();
         let date = newest.map_or(time, |record| record.date);
-        let mut stopwatch = Self { time, stamped, slip, date, anchors: BTreeMap::new() };
+        let mut stopwatch =
+            Self { time, stamped, slip, slip_budget: SLIP_STEP, date, anchors: BTreeMap::new() };
         records.iter().for_each(|(id, record)| stopwatch.adopt(*id, record));
         // The time begins at the date. Later, only the distance from a recorded date says something about it.
         if stopwatch.anchors.is_empty() {
@@ -123,8 +130,11 @@ impl Stopwatch {
     }
 
     /// Whether further readings could not advance the time noticeably.
+    ///
+    /// A limit for each round would not do. Suppose that the nearest follower's clock stands still, and commands arrive every 10 ms.
+    /// Each round would lose only 10 ms, and end without the other follower, so the time would stand still too.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
-        self.measure(readings).1 <= SLIP_STEP
+        self.measure(readings).1 <= self.slip_budget
     }
 
     /// By how much the time may stay behind the right clocks if it advances with these readings, but at most behind the fastest one.
@@ -151,7 +161,11 @@ impl Stopwatch {
             let anchor = Anchor::new(*clocks, time, self.slip);
             self.anchors.insert(*id, Anchor { lag: reached.saturating_sub(anchor.time_at(last)), ..anchor });
         }
-        self.follow_date(readings, reached.saturating_sub(before));
+
+        let passed = reached.saturating_sub(before);
+        let budget = self.slip_budget.saturating_add(passed / SLIP_BUDGET_PARTS);
+        self.slip_budget = budget.saturating_sub(slip).min(SLIP_STEP);
+        self.follow_date(readings, passed);
         slip <= SLIP_STEP
     }
 
@@ -282,10 +296,14 @@ mod tests {
             }
         }
 
-        fn round(&mut self, responding: &[NodeId], stamps: bool) {
+        fn readings(&self, responding: &[NodeId]) -> Readings {
             let read = |id: &NodeId| (*id, (self.clocks[*id as usize].0, self.clocks[*id as usize].0));
             let members = responding.iter().map(read).collect();
-            let readings = Readings { voters: (0..self.clocks.len() as u64).collect(), members };
+            Readings { voters: (0..self.clocks.len() as u64).collect(), members }
+        }
+
+        fn round(&mut self, responding: &[NodeId], stamps: bool) {
+            let readings = self.readings(responding);
             if let Some(leader) = &mut self.leader {
                 for id in responding {
                     let sent = leader.record_for(*id, self.term);
@@ -329,6 +347,39 @@ mod tests {
                 "{:?}",
                 voters.stamps
             );
+        }
+    }
+
+    /// Returns how far the time advances in ten seconds with a round every 10 ms, and how many rounds wait for voter 2, which is distant.
+    fn run_beside_distant_voter(near_rate: u32) -> (Duration, usize) {
+        let mut voters = Voters::new(3);
+        voters.round(&[0, 1, 2], false);
+        voters.clocks[1].1 = near_rate;
+        let mut waits = 0;
+        for _ in 0..1000 {
+            voters.pass(Duration::from_millis(10));
+            if voters.leader.as_ref().unwrap().is_settled_by(&voters.readings(&[0, 1])) {
+                voters.round(&[0, 1], true);
+            } else {
+                waits += 1;
+                voters.round(&[0, 1, 2], true);
+            }
+        }
+        (voters.stamps.last().unwrap().1 - DATE, waits)
+    }
+
+    #[test]
+    fn frequent_rounds_do_not_follow_a_slow_clock_that_responds_first() {
+        for rate in [0, 500, 917] {
+            let (passed, _) = run_beside_distant_voter(rate);
+            assert!(passed > Duration::from_millis(9900), "{passed:?} at rate {rate}");
+        }
+    }
+
+    #[test]
+    fn ordinary_drift_lets_no_round_wait_for_a_distant_voter() {
+        for rate in [999, 1000, 1001] {
+            assert_eq!(run_beside_distant_voter(rate).1, 0, "at rate {rate}");
         }
     }
 
