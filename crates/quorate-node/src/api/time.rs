@@ -34,7 +34,8 @@ use serde::{Deserialize, Serialize};
 /// The time begins at the date, and follows the wall clocks of a majority by running up to 1 % faster or slower. So it may differ from
 /// the date for long after a large correction. If a command needs the date, put that into the command.
 ///
-/// Before it stamps commands, the leader reads the clocks of a majority. That takes one round trip, without the disk.
+/// Before it stamps commands, the leader reads the clocks of a majority. That takes one round trip, without the disk. If the rates of
+/// these clocks differ by more than 0.1 %, the leader also waits for the other voters, and may go on with that for two more minutes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);

@@ -163,9 +163,8 @@ impl<'a> TimeRounds<'a> {
             self.stopwatch.iter_mut().for_each(|stopwatch| stopwatch.retain(|id| members.contains_key(id)));
         }
         // An election timeout is at least ten round trips, but a heartbeat may be less than one. A distant voter that missed every
-        // round would have no anchor, and the time would stand still when a restart makes it part of the majority.
-        let grace =
-            if is_full { timeouts.heartbeat.max(timeouts.election_min / 5) } else { timeouts.heartbeat };
+        // round could not outvote a wrong clock, and would have no anchor when a restart makes it part of the majority.
+        let grace = timeouts.heartbeat.max(timeouts.election_min / 5);
         let mut deadline = Instant::now() + timeouts.election_max;
         let mut awaits_voters = true;
         let mut retried = BTreeSet::new();

@@ -37,9 +37,12 @@ const TOLERANCE: Duration = Duration::from_millis(25);
 /// Maximum slip that a round with stamps may add, and that a member may have acknowledged without storing it.
 pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 
-/// Rounds that do not wait for all voters may lose `1 / SLIP_BUDGET_PARTS` of the elapsed time. That covers the drift between two
-/// clocks that are not being slewed.
+/// The slip budget grows by `1 / SLIP_BUDGET_PARTS` of the elapsed time. That covers the drift between two clocks that are not being slewed.
 const SLIP_BUDGET_PARTS: u32 = 1000;
+
+/// Maximum slip budget. Rounds that wait for a distant voter can leave the anchor of a near one ahead by the distant one's round trip.
+/// Only a round that ends early moves that anchor back, so every round waits until the budget covers that much.
+const SLIP_BUDGET_MAX: Duration = Duration::from_millis(100);
 
 /// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
 const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -60,7 +63,7 @@ pub(super) struct Stopwatch {
     /// The newest time with which an entry may have been stamped.
     stamped: Duration,
     slip: Duration,
-    /// The slip that a round may add without waiting for further voters; at most [`SLIP_STEP`].
+    /// The slip that a round may add without waiting for further voters. The slip of each round is deducted from it.
     slip_budget: Duration,
     /// The median of the wall clocks at `time`. It decides nothing.
     date: Duration,
@@ -131,8 +134,9 @@ impl Stopwatch {
 
     /// Whether further readings could not advance the time noticeably.
     ///
-    /// A limit for each round would not do. Suppose that the nearest follower's clock stands still, and commands arrive every 10 ms.
-    /// Each round would lose only 10 ms, and end without the other follower, so the time would stand still too.
+    /// The rounds share one budget, because a limit for each round does not bound the total loss. Suppose that the nearest follower's
+    /// clock stands still, and commands arrive every 10 ms. Each round would lose only 10 ms, and end without the other follower, so the
+    /// time would stand still too.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
         self.measure(readings).1 <= self.slip_budget
     }
@@ -164,7 +168,7 @@ impl Stopwatch {
 
         let passed = reached.saturating_sub(before);
         let budget = self.slip_budget.saturating_add(passed / SLIP_BUDGET_PARTS);
-        self.slip_budget = budget.saturating_sub(slip).min(SLIP_STEP);
+        self.slip_budget = budget.saturating_sub(slip).min(SLIP_BUDGET_MAX);
         self.follow_date(readings, passed);
         slip <= SLIP_STEP
     }
@@ -372,7 +376,11 @@ mod tests {
     fn frequent_rounds_do_not_follow_a_slow_clock_that_responds_first() {
         for rate in [0, 500, 917] {
             let (passed, _) = run_beside_distant_voter(rate);
-            assert!(passed > Duration::from_millis(9900), "{passed:?} at rate {rate}");
+            let loss = Duration::from_secs(10).saturating_sub(passed);
+            assert!(
+                loss <= SLIP_BUDGET_MAX + TOLERANCE + Duration::from_millis(10),
+                "{loss:?} at rate {rate}"
+            );
         }
     }
 
@@ -381,6 +389,28 @@ mod tests {
         for rate in [999, 1000, 1001] {
             assert_eq!(run_beside_distant_voter(rate).1, 0, "at rate {rate}");
         }
+    }
+
+    #[test]
+    fn rounds_stop_waiting_for_a_distant_voter_after_a_slew_has_ended() {
+        const ROUND_TRIP: Duration = Duration::from_millis(60);
+        let mut voters = Voters::new(3);
+        voters.round(&[0, 1, 2], false);
+        let mut waits = Vec::new();
+        for number in 0..2000 {
+            voters.clocks[1].1 = if number < 200 { 1083 } else { 1000 };
+            voters.pass(Duration::from_millis(10));
+            let mut readings = voters.readings(&[0, 1]);
+            if !voters.leader.as_ref().unwrap().is_settled_by(&readings) {
+                waits.push(number);
+                voters.pass(ROUND_TRIP / 2);
+                readings.members.extend(voters.readings(&[2]).members);
+                voters.pass(ROUND_TRIP / 2);
+                readings.members.get_mut(&0).unwrap().1 = voters.clocks[0].0;
+            }
+            voters.leader.as_mut().unwrap().advance(&readings);
+        }
+        assert!((200..1500).contains(waits.last().unwrap()), "{:?}", waits.last());
     }
 
     #[test]
