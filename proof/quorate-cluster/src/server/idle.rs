@@ -23,7 +23,7 @@ pub(crate) struct WriteProgress {
 }
 
 impl World {
-    /// Notes how far a node has written, when its disk begins to hang.
+    /// Notes how far a node has written, when its disk begins to hang. A halted node cannot tell, and never counts as idle.
     pub(super) fn note_hang(&mut self, number: u8) {
         let progress = if self.machine(number).is_halted { None } else { self.write_progress(number) };
         self.machine(number).progress_at_hang = progress;
@@ -40,9 +40,8 @@ impl World {
             return Ok(false);
         }
 
-        let Some(progress) = self.write_progress(number) else { return Ok(false) };
-        // A node that was halted at the hang is asked here for the first time.
-        Ok(*self.machine(number).progress_at_hang.get_or_insert(progress) == progress)
+        let Some(at_hang) = self.machine(number).progress_at_hang else { return Ok(false) };
+        Ok(self.write_progress(number) == Some(at_hang))
     }
 
     fn write_progress(&mut self, number: u8) -> Option<WriteProgress> {
