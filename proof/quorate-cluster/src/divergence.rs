@@ -136,8 +136,14 @@ async fn deploy(nodes: &mut impl Replicas, machine: u64, release: u64) -> Played
     deployment(|all| all.releases.insert(machine, release));
     if release == REDUCED || release < deployment(|all| all.needed) {
         let (before, error) = (nodes.files(machine)?, nodes.refusal(machine).await?);
-        let causes: &[_] =
-            if release == REDUCED { &["Bait", "the newer program"] } else { &["Added", "the newer program"] };
+        let mut causes = vec!["the newer program"];
+        if release == REDUCED {
+            causes.push("Bait");
+        }
+        // Without `Bait`, the variant `Added` has another position. So a command by position may be unreadable for that release too.
+        if deployment(|all| all.needed) > FIRST {
+            causes.push("Added");
+        }
         let is_refused = causes.iter().any(|cause| error.contains(cause));
         ensure(is_refused, Promise::Refuses, || format!("release {release} is not refused: {error}"))?;
         ensure(before == nodes.files(machine)?, Promise::Refuses, || "a refusal changes files".to_owned())?;
