@@ -35,7 +35,8 @@ use serde::{Deserialize, Serialize};
 /// the date for long after a large correction. If a command needs the date, put that into the command.
 ///
 /// Before it stamps commands, the leader reads the clocks of a majority. That takes one round trip, without the disk. If the rates of
-/// these clocks differ by more than 0.1 %, the leader also waits for the other voters, and may go on with that for two more minutes.
+/// these clocks differ by more than 0.1 %, the leader also waits for the other voters. It stops waiting within two minutes after the rates
+/// agree again. But it may go on waiting for a voter whose round trip exceeds 100 ms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);
