@@ -37,12 +37,8 @@ const TOLERANCE: Duration = Duration::from_millis(25);
 /// Maximum slip that a round with stamps may add, and that a member may have acknowledged without storing it.
 pub(super) const SLIP_STEP: Duration = Duration::from_millis(25);
 
-/// The slip budget grows by `1 / SLIP_BUDGET_PARTS` of the elapsed time. That covers the drift between two clocks that are not being slewed.
-const SLIP_BUDGET_PARTS: u32 = 1000;
-
-/// Maximum slip budget. Rounds that wait for a distant voter can leave the anchor of a near one ahead by the distant one's round trip.
-/// Only a round that ends early moves that anchor back, so every round waits until the budget covers that much.
-const SLIP_BUDGET_MAX: Duration = Duration::from_millis(100);
+/// The budget grows by `1 / BUDGET_PARTS` of the elapsed time. That covers the drift between two clocks that are not being slewed.
+const BUDGET_PARTS: u32 = 1000;
 
 /// The slip of a round in which too few voters have an anchor: ten years. The anchors of the absent members then count for nothing.
 const SLIP_UNKNOWN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -63,8 +59,8 @@ pub(super) struct Stopwatch {
     /// The newest time with which an entry may have been stamped.
     stamped: Duration,
     slip: Duration,
-    /// The slip that a round may add without waiting for further voters. The slip of each round is deducted from it.
-    slip_budget: Duration,
+    /// The [shortfall](Self::shortfall) that a round may accept without waiting for further voters. That of each round is deducted from it.
+    budget: Duration,
     /// The median of the wall clocks at `time`. It decides nothing.
     date: Duration,
     anchors: BTreeMap<NodeId, Anchor>,
@@ -92,8 +88,7 @@ impl Stopwatch {
         let time = newest.map_or(stamped, |record| record.confirmed.max(stamped));
         let slip = records.values().map(|record| record.slip).max().unwrap_or_default();
         let date = newest.map_or(time, |record| record.date);
-        let mut stopwatch =
-            Self { time, stamped, slip, slip_budget: SLIP_STEP, date, anchors: BTreeMap::new() };
+        let mut stopwatch = Self { time, stamped, slip, budget: SLIP_STEP, date, anchors: BTreeMap::new() };
         records.iter().for_each(|(id, record)| stopwatch.adopt(*id, record));
         // The time begins at the date. Later, only the distance from a recorded date says something about it.
         if stopwatch.anchors.is_empty() {
@@ -138,16 +133,18 @@ impl Stopwatch {
     /// clock stands still, and commands arrive every 10 ms. Each round would lose only 10 ms, and end without the other follower, so the
     /// time would stand still too.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
-        self.measure(readings).1 <= self.slip_budget
+        self.shortfall(readings) <= self.budget
     }
 
     /// By how much the time may stay behind the right clocks if it advances with these readings, but at most behind the fastest one.
+    ///
+    /// Unlike the slip, this leaves out what is merely assumed about a lagging anchor, which may recur in every full round.
     pub(super) fn shortfall(&self, readings: &Readings) -> Duration {
         let estimates = readings.members.iter().filter(|(id, _)| readings.voters.contains(id));
         let fastest =
             estimates.filter_map(|(id, (clocks, _))| Some(self.anchors.get(id)?.time_at(clocks))).max();
         let (reached, slip) = self.measure(readings);
-        slip.min(fastest.unwrap_or_default().saturating_sub(reached))
+        slip.min(fastest.unwrap_or_default().saturating_sub(reached).saturating_sub(TOLERANCE))
     }
 
     /// Advances the time, and moves the anchors. Returns whether entries may be stamped with the new time. If not, the members must
@@ -156,6 +153,7 @@ impl Stopwatch {
     /// Otherwise this leader could grant a lease and crash as the only node that knows the slip. Its successor would use the old
     /// anchors without the deduction, and the time would jump past the end of that lease.
     pub(super) fn advance(&mut self, readings: &Readings) -> bool {
+        let shortfall = self.shortfall(readings);
         let (before, (reached, slip)) = (self.time, self.measure(readings));
         (self.time, self.slip) = (reached, self.slip.saturating_add(slip));
         for (id, (clocks, last)) in &readings.members {
@@ -167,8 +165,11 @@ impl Stopwatch {
         }
 
         let passed = reached.saturating_sub(before);
-        let budget = self.slip_budget.saturating_add(passed / SLIP_BUDGET_PARTS);
-        self.slip_budget = budget.saturating_sub(slip).min(SLIP_BUDGET_MAX);
+        let budget = self.budget.saturating_add(passed / BUDGET_PARTS);
+        // The new anchors may be apart by `passed`, which includes any wait for a distant voter. The budget must be able to cover that
+        // and the drift that is assumed on top. Otherwise one round that waits would make all later ones wait.
+        let budget_max = SLIP_STEP.saturating_add(passed.saturating_mul(2));
+        self.budget = budget.saturating_sub(shortfall).min(budget_max);
         self.follow_date(readings, passed);
         slip <= SLIP_STEP
     }
@@ -377,10 +378,7 @@ mod tests {
         for rate in [0, 500, 917] {
             let (passed, _) = run_beside_distant_voter(rate);
             let loss = Duration::from_secs(10).saturating_sub(passed);
-            assert!(
-                loss <= SLIP_BUDGET_MAX + TOLERANCE + Duration::from_millis(10),
-                "{loss:?} at rate {rate}"
-            );
+            assert!(loss <= Duration::from_millis(100), "{loss:?} at rate {rate}");
         }
     }
 
@@ -391,26 +389,38 @@ mod tests {
         }
     }
 
-    #[test]
-    fn rounds_stop_waiting_for_a_distant_voter_after_a_slew_has_ended() {
-        const ROUND_TRIP: Duration = Duration::from_millis(60);
+    /// Slews the clock of voter 1 for `slew`, and returns when a round last waited for voter 2, which is distant.
+    fn last_wait_after_slew(slew: Duration, rate: u32, round_trip: Duration, pause: Duration) -> Duration {
         let mut voters = Voters::new(3);
         voters.round(&[0, 1, 2], false);
-        let mut waits = Vec::new();
-        for number in 0..2000 {
-            voters.clocks[1].1 = if number < 200 { 1083 } else { 1000 };
-            voters.pass(Duration::from_millis(10));
+        let mut last_wait = Duration::ZERO;
+        while voters.now < Duration::from_secs(800) {
+            voters.clocks[1].1 = if voters.now < slew { rate } else { 1000 };
+            voters.pass(pause);
             let mut readings = voters.readings(&[0, 1]);
             if !voters.leader.as_ref().unwrap().is_settled_by(&readings) {
-                waits.push(number);
-                voters.pass(ROUND_TRIP / 2);
+                last_wait = voters.now;
+                voters.pass(round_trip / 2);
                 readings.members.extend(voters.readings(&[2]).members);
-                voters.pass(ROUND_TRIP / 2);
+                voters.pass(round_trip / 2);
                 readings.members.get_mut(&0).unwrap().1 = voters.clocks[0].0;
             }
             voters.leader.as_mut().unwrap().advance(&readings);
         }
-        assert!((200..1500).contains(waits.last().unwrap()), "{:?}", waits.last());
+        last_wait
+    }
+
+    #[test]
+    fn rounds_stop_waiting_for_a_distant_voter_after_a_slew_has_ended() {
+        const SLEW: Duration = Duration::from_secs(20);
+        for millis in [[60, 10], [60, 100], [120, 10], [400, 100]] {
+            let [round_trip, pause] = millis.map(Duration::from_millis);
+            for rate in [0, 917, 1083] {
+                let last_wait = last_wait_after_slew(SLEW, rate, round_trip, pause);
+                let expected = SLEW / 2..SLEW + (round_trip + pause + SLIP_STEP) * BUDGET_PARTS;
+                assert!(expected.contains(&last_wait), "{last_wait:?} with {millis:?} at rate {rate}");
+            }
+        }
     }
 
     #[test]
