@@ -48,7 +48,7 @@ impl World {
         self.note_running();
         self.switch()?;
         if act.verb == Verb::Hang {
-            self.note_hang(number);
+            self.note_progress(number);
         }
         Ok(true)
     }

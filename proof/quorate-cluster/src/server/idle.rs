@@ -23,10 +23,19 @@ pub(crate) struct WriteProgress {
 }
 
 impl World {
-    /// Notes how far a node has written, when its disk begins to hang. A halted node cannot tell, and never counts as idle.
-    pub(super) fn note_hang(&mut self, number: u8) {
-        let progress = if self.machine(number).is_halted { None } else { self.write_progress(number) };
-        self.machine(number).progress_at_hang = progress;
+    /// Notes how far a node has written, when its disk begins to hang. For a halted node, [`halt`](Self::halt) has done that.
+    pub(super) fn note_progress(&mut self, number: u8) {
+        if !self.machine(number).is_halted {
+            self.machine(number).progress_at_hang = self.write_progress(number);
+        }
+    }
+
+    /// Halts a node. Its disk may begin to hang while it cannot respond, so its progress is noted first.
+    pub(super) fn halt(&mut self, number: u8) -> bool {
+        if !self.machine(number).condition().hangs {
+            self.note_progress(number);
+        }
+        self.machine(number).halt()
     }
 
     /// Whether the disk of a node hangs, and the node has no reason to measure it: it has space and a leader, and has written nothing.

@@ -51,7 +51,7 @@ pub(crate) struct Machine {
     pub(crate) has_expired: bool,
     /// Whether its power will fail at one of the next changes of its files.
     pub(crate) loses_power: bool,
-    /// How far its node had written when its disk last began to hang.
+    /// How far its node had written when its disk last began to hang, or when it was halted before that.
     pub(crate) progress_at_hang: Option<WriteProgress>,
     /// The flags that the operator has added to its last start, if there was one.
     pub(crate) started_with: Option<Vec<String>>,

@@ -256,7 +256,7 @@ impl World {
     fn befall(&mut self, act: Act) -> Result<bool, Trouble> {
         let [number, other] = act.machines();
         match act.verb {
-            Verb::Halt => Ok(self.machine(number).halt()),
+            Verb::Halt => Ok(self.halt(number)),
             Verb::Resume => Ok(self.machine(number).resume()),
             Verb::LoseLog => self.lose(number, Part::Log),
             Verb::EmptyLog => self.lose(number, Part::LogFiles),
