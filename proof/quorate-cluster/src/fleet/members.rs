@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_host::fs;
 use quorate_node::fleet::{GroupId, Placement};
-use quorate_node::{MemberKind, Members, MembershipError};
+use quorate_node::{MemberKind, Members, MembershipError, NodeId};
 use tokio::time::sleep;
 
 use crate::acts::Verb;
@@ -138,13 +138,32 @@ impl Play<'_> {
             return Ok(());
         }
         self.calm().await?;
+        let original = id_of(machine);
         self.fault(Verb::PowerFail, machine, 0);
         self.cluster.offline(machine, || fs::rename(DATA, UNMOUNTED))?;
         self.fault(Verb::Start, machine, 0);
         sleep(time).await;
+        let interim = id_of(machine);
         self.fault(Verb::PowerFail, machine, 0);
         self.cluster.erase(machine)?;
         self.cluster.offline(machine, || fs::rename(UNMOUNTED, DATA))?;
+        self.check_busily().await?;
+        if id_of(machine) == original && interim != original {
+            self.remove_half_joined(machine, interim).await?;
+        }
+        Ok(())
+    }
+
+    /// The manual step for a node that ran below a mount point, if it has become a member without replacing its predecessor.
+    async fn remove_half_joined(&mut self, machine: Machine, id: NodeId) -> Verdict {
+        if !self.catalog_members().await?.members.iter().any(|member| member.id == id) {
+            return Ok(());
+        }
+        self.vacate([machine]);
+        let clients = &self.cluster.clients;
+        let remove = || clients.call(machine, move |fleet| async move { fleet.node().remove(id).await });
+        until(Promise::Moves, async || answer(remove()).await).await?;
+        count("half-joined nodes removed", 1);
         self.check_busily().await
     }
 
