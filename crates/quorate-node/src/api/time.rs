@@ -34,9 +34,13 @@ use serde::{Deserialize, Serialize};
 /// The time begins at the date, and follows the wall clocks of a majority by running up to 1 % faster or slower. So it may differ from
 /// the date for long after a large correction. If a command needs the date, put that into the command.
 ///
-/// Before it stamps commands, the leader reads the clocks of a majority. That takes one round trip, without the disk. Twice a second it
-/// reads the clocks of all voters, and commands wait for that, too. While the rates of the nearest clocks differ by more than 0.1 %,
-/// every stamp waits for the other voters. That goes on after the rates agree again: for about 1,000 times their round trip.
+/// Before it stamps commands, the leader reads the clocks of a majority. That usually takes one round trip, without the disk. A stamp
+/// waits for the other voters in two cases:
+///
+/// - Twice a second, the leader reads the clocks of all voters that respond, in two rounds. Commands wait for these rounds. With a voter
+///   whose round trip is 250 ms or more, that affects every stamp.
+/// - The rates of the nearest clocks differ by more than 0.1 %. Once they agree again, the waiting ends within about 1,000 round trips
+///   to the other voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);

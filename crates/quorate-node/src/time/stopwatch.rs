@@ -59,7 +59,7 @@ pub(super) struct Stopwatch {
     /// The newest time with which an entry may have been stamped.
     stamped: Duration,
     slip: Duration,
-    /// The [shortfall](Self::shortfall) that a round may accept without waiting for further voters. That of each round is deducted from it.
+    /// The slip that a round may add without waiting for further voters. The [shortfall](Self::shortfall) of each round is deducted from it.
     budget: Duration,
     /// The median of the wall clocks at `time`. It decides nothing.
     date: Duration,
@@ -133,7 +133,7 @@ impl Stopwatch {
     /// clock stands still, and commands arrive every 10 ms. Each round would lose only 10 ms, and end without the other follower, so the
     /// time would stand still too.
     pub(super) fn is_settled_by(&self, readings: &Readings) -> bool {
-        self.shortfall(readings) <= self.budget
+        self.measure(readings).1 <= self.budget
     }
 
     /// By how much the time may stay behind the right clocks if it advances with these readings, but at most behind the fastest one.
@@ -387,6 +387,17 @@ mod tests {
         for rate in [999, 1000, 1001] {
             assert_eq!(run_beside_distant_voter(rate).1, 0, "at rate {rate}");
         }
+    }
+
+    /// Its old anchor is discounted, so the time would stand still in a round that ended with it.
+    #[test]
+    fn a_voter_that_returns_settles_no_round() {
+        let mut voters = Voters::new(3);
+        voters.round(&[0, 1, 2], false);
+        voters.pass(Duration::from_secs(2));
+        voters.round(&[0, 2], true);
+        voters.pass(Duration::from_millis(10));
+        assert!(!voters.leader.as_ref().unwrap().is_settled_by(&voters.readings(&[0, 1])));
     }
 
     /// Slews the clock of voter 1 for `slew`, and returns when a round last waited for voter 2, which is distant.
