@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn a_voter_that_returns_settles_no_round() {
         let mut voters = Voters::new(3);
-        voters.round(&[0, 1, 2], false);
+        (0..2).for_each(|_| voters.round(&[0, 1, 2], false));
         voters.pass(Duration::from_secs(2));
         voters.round(&[0, 2], true);
         voters.pass(Duration::from_millis(10));
