@@ -193,7 +193,12 @@ impl<L: RaftLeaderId> Replica<L> {
             let rank = self.attributes_of(id).rank();
             rank > own || fails || rank.0 && effective.is_last_resort(&self.id)
         };
-        let successors = || leader.peers.iter().filter(|(id, _)| effective.is_successor(id) && is_better(id));
+        // If that peer is a campaigner, there may be no other one. A voter that does not campaign can send it a snapshot.
+        let needs_last_resort =
+            fails && leader.peers.iter().any(|peer| lacks(peer) && effective.is_successor(peer.0));
+        let may_lead =
+            |id| effective.is_successor(id) || needs_last_resort && self.is_last_resort_for_log_only(id);
+        let successors = || leader.peers.iter().filter(|(id, _)| may_lead(id) && is_better(id));
         let is_predecessor = |id| leader.predecessor.as_ref() == Some(id);
         let has_alternative = successors().any(|(id, progress)| {
             !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, leader, progress))
@@ -202,8 +207,17 @@ impl<L: RaftLeaderId> Replica<L> {
             .filter(|(id, progress)| is_ready(progress) && !(is_predecessor(id) && has_alternative));
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
-        let best = ranked.max_by_key(|((has_state, priority), id)| (*has_state, turn(*id), *priority));
+        let best = ranked.max_by_key(|((has_state, priority), id)| {
+            (*has_state, effective.campaigns(id), turn(*id), *priority)
+        });
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
+    }
+
+    /// Whether the leader is log-only, and may hand over to `id` although that voter does not campaign.
+    pub(crate) fn is_last_resort_for_log_only(&self, id: &L::NodeId) -> bool {
+        self.leader().is_some_and(|leader| self.attributes_of(leader).log_only)
+            && self.effective().is_last_resort(id)
+            && !self.attributes_of(id).log_only
     }
 
     /// Whether a peer lacks entries that this log-only leader can still expect to deliver.

@@ -430,6 +430,8 @@ impl<L: Ids> Cluster<L> {
         self.node_mut(id).takeovers.remove(0);
         if outcome.is_ok() {
             let (now, rng) = (self.node(id).clock.at(self.now_us), self.rng.next_u64());
+            let is_from_log_only = self.oracle.log_only.contains(transfer.from.leader_id.node_id());
+            self.node_mut(id).was_needed |= is_from_log_only;
             self.replica(id).take_over(now, rng);
         }
         self.settle(id);

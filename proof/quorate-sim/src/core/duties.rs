@@ -64,7 +64,7 @@ impl<L: Ids> Cluster<L> {
         );
     }
 
-    /// I12: only a campaigner starts an election, unless an operator or a candidate with a smaller log has asked the node.
+    /// I12: only a campaigner starts an election, unless an operator, a log-only leader or a candidate with a smaller log has asked the node.
     pub(crate) fn check_campaigns(&self, id: u64) {
         let node = self.node(id);
         let known = [node.replica.effective_membership(), node.replica.committed_membership()];
@@ -72,9 +72,12 @@ impl<L: Ids> Cluster<L> {
         assert!(may, "I12: {id} campaigns against its role");
     }
 
-    /// I12: leadership is transferred only to a campaigner.
+    /// I12: leadership is transferred only to a campaigner, or by a log-only leader to a voter with a state.
     pub(crate) fn check_may_lead(&self, id: u64, to: u64) {
-        let may = may_lead(&self.node(id).replica.effective_membership().membership, to);
+        let membership = &self.node(id).replica.effective_membership().membership;
+        let log_only = &self.oracle.log_only;
+        let has_state = membership.is_voter(&to) && membership.receives_log(&to) && !log_only.contains(&to);
+        let may = may_lead(membership, to) || log_only.contains(&id) && has_state;
         assert!(may, "I12: {id} transfers leadership to {to}, against its role");
     }
 

@@ -83,7 +83,7 @@ pub struct Node<L: Ids> {
     pub takeovers: Vec<Transfer<L>>,
     /// How often one candidate has restarted the election timer, since it first lost with this node's vote.
     pub timer_restarts: u32,
-    /// A candidate with a smaller log has asked this node since its start, or an operator has told it to campaign as a voter.
+    /// A candidate with a smaller log or a log-only leader has asked this node since its start, or an operator has told it to campaign as a voter.
     pub was_needed: bool,
     /// The last joint configuration that it proposed with a goal since its start, and that goal until it is proposed.
     pub goal: Option<Config<L>>,
