@@ -63,3 +63,14 @@ fn the_storage_of_one_node_keeps_what_was_acknowledged() {
 fn a_lost_leader_is_silent_for_longer_than_a_last_resort_waits() {
     search(Layer::Core, 19_627_264_007_346, 1);
 }
+
+#[test]
+fn a_spare_that_a_crash_has_cut_short_takes_no_space() {
+    search(Layer::Storage, 7_542_847_083_055, 1);
+}
+
+/// A log-only voter leads, and the only campaigner with a state needs a snapshot.
+#[test]
+fn a_log_only_leader_hands_over_to_a_last_resort() {
+    search(Layer::Core, 7_542_847_083_869, 1);
+}

@@ -105,8 +105,13 @@ impl<D: Directory> SegmentSupply<D> {
     pub(super) fn new(shared: Arc<LogInner<D>>, active: &SegmentHeader, position: u64) -> Self {
         pool::remove_files(&shared.directory);
         let spare = match shared.directory.open(&spare_name()).and_then(|file| file.size()) {
-            Ok(size) if size >= active.file_len => Spare::Used,
-            _ => Spare::None,
+            Ok(size) if size >= active.file_len.min(shared.options.segment_bytes) => Spare::Used,
+            Ok(_) => {
+                // A crash has cut it short. It would take space that the log does not count.
+                let _ = shared.directory.remove(&spare_name());
+                Spare::None
+            }
+            Err(_) => Spare::None,
         };
 
         let mut supply = Self {
