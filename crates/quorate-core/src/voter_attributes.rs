@@ -193,12 +193,7 @@ impl<L: RaftLeaderId> Replica<L> {
             let rank = self.attributes_of(id).rank();
             rank > own || fails || rank.0 && effective.is_last_resort(&self.id)
         };
-        // If that peer is a campaigner, there may be no other one. A voter that does not campaign can send it a snapshot.
-        let needs_last_resort =
-            fails && leader.peers.iter().any(|peer| lacks(peer) && effective.is_successor(peer.0));
-        let may_lead =
-            |id| effective.is_successor(id) || needs_last_resort && self.is_last_resort_for_log_only(id);
-        let successors = || leader.peers.iter().filter(|(id, _)| may_lead(id) && is_better(id));
+        let successors = || leader.peers.iter().filter(|(id, _)| self.may_succeed(id) && is_better(id));
         let is_predecessor = |id| leader.predecessor.as_ref() == Some(id);
         let has_alternative = successors().any(|(id, progress)| {
             !is_predecessor(id) && (is_ready(progress) || self.catches_up(now, leader, progress))
@@ -208,16 +203,20 @@ impl<L: RaftLeaderId> Replica<L> {
         let ranked = voters.map(|(id, _)| (self.attributes_of(id).rank(), id));
         let turn = |id| tried.map(|tried| (id > tried, Reverse(id)));
         let best = ranked.max_by_key(|((has_state, priority), id)| {
-            (*has_state, effective.campaigns(id), turn(*id), *priority)
+            (*has_state, turn(*id), effective.campaigns(id), *priority)
         });
         best.filter(|_| !self.may_be_last(now)).map(|(_, id)| id.clone())
     }
 
-    /// Whether the leader is log-only, and may hand over to `id` although that voter does not campaign.
-    pub(crate) fn is_last_resort_for_log_only(&self, id: &L::NodeId) -> bool {
-        self.leader().is_some_and(|leader| self.attributes_of(leader).log_only)
-            && self.effective().is_last_resort(id)
-            && !self.attributes_of(id).log_only
+    /// Whether the leader may hand over to `id`.
+    ///
+    /// A log-only leader serves no client and sends no snapshot, so it also takes a voter with a state that does not campaign. The only
+    /// campaigner with a state may be down, or need a snapshot.
+    pub(crate) fn may_succeed(&self, id: &L::NodeId) -> bool {
+        let is_log_only = |id| self.attributes_of(id).log_only;
+        let effective = self.effective();
+        effective.is_successor(id)
+            || self.leader().is_some_and(is_log_only) && effective.is_last_resort(id) && !is_log_only(id)
     }
 
     /// Whether a peer lacks entries that this log-only leader can still expect to deliver.
