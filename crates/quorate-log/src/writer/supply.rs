@@ -107,7 +107,7 @@ impl<D: Directory> SegmentSupply<D> {
         let spare = match shared.directory.open(&spare_name()).and_then(|file| file.size()) {
             Ok(size) if size >= active.file_len.min(shared.options.segment_bytes) => Spare::Used,
             Ok(_) => {
-                // A crash has cut it short. It would take space that the log does not count.
+                // A crash has cut it short, or segments have grown. It would take space that the log does not count.
                 let _ = shared.directory.remove(&spare_name());
                 Spare::None
             }

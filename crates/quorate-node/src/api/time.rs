@@ -34,13 +34,16 @@ use serde::{Deserialize, Serialize};
 /// The time begins at the date, and follows the wall clocks of a majority by running up to 1 % faster or slower. So it may differ from
 /// the date for long after a large correction. If a command needs the date, put that into the command.
 ///
-/// Before it stamps commands, the leader reads the clocks of a majority. That usually takes one round trip, without the disk. A stamp
-/// waits for the other voters in two cases:
+/// Before it stamps commands, the leader reads the clocks of a majority. That usually takes one round trip, without the disk. Sometimes a
+/// round also waits for the other voters, for at most a fifth of the election timeout, or a heartbeat if that is longer:
 ///
-/// - Twice a second, the leader reads the clocks of all voters that respond, in two rounds. Commands wait for these rounds. With a voter
-///   whose round trip is 250 ms or more, that affects every stamp.
+/// - Twice a second, the leader reads all clocks, in two rounds. Commands wait for these rounds.
+/// - One of the nearest voters has just returned.
 /// - The rates of the nearest clocks differ by more than 0.1 %. Once they agree again, the waiting ends within about 1,000 round trips
 ///   to the other voters.
+///
+/// A voter whose round trip exceeds that wait cannot outvote a wrong clock. If a near clock then stops or runs far too slowly, commands
+/// get no stamp, and time out. So keep the election timeout above ten round trips to the most distant voter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Time(u64);
