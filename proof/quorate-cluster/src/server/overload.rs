@@ -46,14 +46,17 @@ impl World {
         let mut completed = 0;
         let mut late = 0;
         for _ in 0..WAVES {
-            let priority = self.leader_priority()?;
+            let before = self.leader(0)?;
             let answers = self.backend.network().exchange_all(&wave);
             completed = answers.iter().flatten().filter(|answer| answer.status == 200).count();
-            // A preferred voter has taken over. The writes that were forwarded to its predecessor are in doubt, and cannot be refused.
-            if priority.zip(self.leader_priority()?).is_some_and(|(before, after)| after > before) {
-                continue;
+            // If a preferred voter has taken over, the writes that were forwarded to its predecessor are in doubt, and cannot be refused.
+            let is_replaced = before
+                .zip(self.leader(0)?)
+                .is_some_and(|(before, after)| self.machine(after).priority > self.machine(before).priority);
+            for (number, answer) in voters.iter().cycle().zip(&answers) {
+                let may_be_in_doubt = is_replaced && before != Some(*number);
+                late += usize::from(!answer.as_ref().is_ok_and(|it| it.status != 504 || may_be_in_doubt));
             }
-            late += answers.iter().filter(|answer| !answer.as_ref().is_ok_and(|it| it.status != 504)).count();
         }
         if late > 2 * capacity {
             fail!(
@@ -70,9 +73,5 @@ impl World {
         }
         self.tally.add("storm: writes of last waves that completed", completed as u64);
         self.check_progress(0)
-    }
-
-    fn leader_priority(&mut self) -> Result<Option<u8>, Trouble> {
-        Ok(self.leader(0)?.map(|number| self.machine(number).priority))
     }
 }
