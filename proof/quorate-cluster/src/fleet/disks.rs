@@ -18,7 +18,7 @@ use crate::fleet::play::{CROWD, Play, pick};
 use crate::fleet::program::{DATA, Machine};
 use crate::fleet::record::{self, count};
 use crate::fleet::recovery::has_quorum_without;
-use crate::promise::{Promise, Verdict, ensure};
+use crate::promise::{Promise, Verdict, Violation, ensure};
 use crate::simulation::events::note;
 
 /// The groups of `overflow`: one whose snapshot does not fit on a machine, and one that depends on that machine.
@@ -29,7 +29,7 @@ const LARGE_KIB: u64 = 6 << 10;
 const FREE_KIB: u64 = 5 << 10;
 /// Time for which the leader tries to send that snapshot, and its maximum attempts in that time.
 const OVERFLOW_TIME: Duration = Duration::from_secs(2);
-const OVERFLOW_ATTEMPTS_MAX: u64 = 6;
+const OVERFLOW_ATTEMPTS_MAX: i64 = 6;
 /// The groups of `rot`: one that turns the log over, and an idle one with a command that the collector must copy.
 const BUSY: GroupId = 92;
 const IDLE: GroupId = 93;
@@ -76,15 +76,14 @@ impl Play<'_> {
         self.complete(Promise::Serves, source, LARGE, Change::Copy(Placement::voters([source]), LARGE_KIB))
             .await?;
         self.cluster.limit_space(machine, FREE_KIB << 10)?;
-        let sent = async || self.status(source).await.map_or(0, |status| status.counters.snapshots_sent);
-        let sent_before = sent().await;
+        let failed_before = self.failed_snapshots().await?;
         drop(clients.change(source, LARGE, Change::Place(Placement::voters([source, machine]))));
         let serves = async || {
             let write = async || answer(clients.write(source, SMALL, Load::None, false)).await;
             self.explained(SMALL, until(Promise::Space, write).await).await
         };
         sleep(OVERFLOW_TIME).await;
-        let attempts = sent().await.saturating_sub(sent_before);
+        let attempts = self.failed_snapshots().await? - failed_before;
         serves().await?;
         ensure(attempts <= OVERFLOW_ATTEMPTS_MAX, Promise::Space, || {
             format!("a snapshot that does not fit is sent {attempts} times in {OVERFLOW_TIME:?}")
@@ -103,6 +102,17 @@ impl Play<'_> {
         // The balancer would avoid the small disk, which the model takes for a healthy one.
         self.fault(Verb::Heal, 0, 0);
         Ok(())
+    }
+
+    /// The snapshots that the nodes have sent, less those that they have installed, such as for the moves of the balancer. Only
+    /// differences count, because the counters of a node begin at its start.
+    async fn failed_snapshots(&self) -> Result<i64, Violation> {
+        let mut failed = 0;
+        for node in self.cluster.ids() {
+            let counters = until(Promise::Serves, async || self.status(node).await).await?.counters;
+            failed += counters.snapshots_sent as i64 - counters.snapshots_installed as i64;
+        }
+        Ok(failed)
     }
 
     /// Changes a byte in a segment or a snapshot of the groups, or damages the engine. The node repairs all replicas whose groups have a
