@@ -159,7 +159,7 @@ impl Play<'_> {
         if !self.catalog_members().await?.members.iter().any(|member| member.id == id) {
             return Ok(());
         }
-        self.vacate([machine]);
+        self.unsettle();
         let clients = &self.cluster.clients;
         let remove = || clients.call(machine, move |fleet| async move { fleet.node().remove(id).await });
         until(Promise::Moves, async || answer(remove()).await).await?;
