@@ -22,6 +22,9 @@ pub(crate) const VERIFY_EVERY: Duration = Duration::from_secs(2);
 /// Pause between two looks at something that is awaited, and their maximum number.
 const PAUSE: Duration = Duration::from_millis(250);
 const LOOKS_MAX: u32 = 80;
+/// The same for a scheduled comparison. A schedule pauses for 50 times what its last comparison took, and that one may have waited
+/// several seconds for its index.
+const SCHEDULE_LOOKS_MAX: u32 = 2400;
 /// The errors that `replay` may have with the right program.
 const NOT_REPLAYED: [&str; 2] = ["log-only node", "groups on disk"];
 
@@ -237,8 +240,10 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
     let Defect { machine, group, index, in_state, in_response, .. } = with_defect(|defect| defect.clone());
     let is_late = act.has("found-by=restart");
     let words = if is_late { "before its restart" } else { "in the minority" };
-    until(nodes, Promise::Notices, async |nodes| {
-        if !act.has("found-by=schedule") {
+    let is_scheduled = act.has("found-by=schedule");
+    let looks_max = if is_scheduled { SCHEDULE_LOOKS_MAX } else { LOOKS_MAX };
+    until_within(nodes, Promise::Notices, looks_max, async |nodes| {
+        if !is_scheduled {
             drop(nodes.compare(machine, group).await);
         }
         let (mut alarms, leads) = (alarms(nodes).await?, nodes.leads(machine, group).await?);
@@ -321,9 +326,18 @@ async fn alarms(nodes: &mut impl Replicas) -> Played<BTreeMap<u64, String>> {
 async fn until<R: Replicas>(
     nodes: &mut R,
     promise: Promise,
+    look: impl AsyncFnMut(&mut R) -> Played<Option<String>>,
+) -> Played {
+    until_within(nodes, promise, LOOKS_MAX, look).await
+}
+
+async fn until_within<R: Replicas>(
+    nodes: &mut R,
+    promise: Promise,
+    looks_max: u32,
     mut look: impl AsyncFnMut(&mut R) -> Played<Option<String>>,
 ) -> Played {
-    let mut looks = 0..LOOKS_MAX;
+    let mut looks = 0..looks_max;
     while !deployment(|all| all.is_blurred)
         && let Some(what) = look(nodes).await?
     {

@@ -31,7 +31,7 @@ pub(super) const PAUSE_FACTOR: u32 = 50;
 pub(super) struct Comparison<'a> {
     verifier: &'a Arc<Verifier>,
     pub(super) evidence: Evidence,
-    /// The time that the digests took.
+    /// The time that the digests took, including the wait for their index.
     pub(super) cost: Duration,
 }
 
@@ -115,6 +115,7 @@ impl<'a> Comparison<'a> {
             match self.digests_at(end, reached).await {
                 Ok(values) => {
                     let index = end.saturating_sub(1);
+                    tracing::debug!(group = self.evidence.group, index, cost = ?self.cost, "compared the states");
                     self.evidence.states = (!values.is_empty()).then_some(ChecksumsAt {
                         kind: DivergenceKind::State,
                         index,
