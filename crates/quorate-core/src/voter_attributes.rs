@@ -124,8 +124,10 @@ impl<L: RaftLeaderId> Replica<L> {
 
     // --- Leadership transfer to a preferred voter.
 
-    /// Hands leadership over to a voter that should rather lead, once that voter has caught up. A leader with a state first
-    /// leads for a while, and for longer each time: a preferred voter may fail again and again.
+    /// Hands leadership over to a voter that should rather lead, once that voter has caught up.
+    ///
+    /// A leader first leads for a while, and for longer each time: its successor may fail again and again. A log-only leader serves no
+    /// client, so it waits only one election timeout for each transfer that has failed. Other voters catch up in that time.
     pub(crate) fn transfer_to_preferred(&mut self, now: Time) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         // Under bursts of writes, a voter may never be ready at two heartbeats in a row. So the transfer stays due, but only for a lease.
@@ -139,13 +141,19 @@ impl<L: RaftLeaderId> Replica<L> {
         if are_equal || is_leaving || is_changing && !self.is_log_only() {
             return;
         }
-        let period = self.options.election_timeout_max.saturating_mul(LEADS_MIN);
+        let timeout = self.options.election_timeout_max;
+        let period = timeout.saturating_mul(LEADS_MIN);
         let forgotten = period.saturating_mul(1 << (DOUBLINGS_MAX + 1));
         let recent = self.last_transfer.filter(|(at, _)| now < *at + forgotten);
         let times = recent.map_or(0, |(_, times)| times);
         // After a transfer that failed, this leadership goes on.
         let since = recent.map_or(leader.since, |(at, _)| at.max(leader.since));
-        if !self.is_log_only() && now < since + period.saturating_mul(1 << times) {
+        let pause = if self.is_log_only() {
+            timeout.saturating_mul(times)
+        } else {
+            period.saturating_mul(1 << times)
+        };
+        if now < since + pause {
             return;
         }
         // A log-only leader is needed again. Perhaps its last successor reaches too few voters.
@@ -163,6 +171,15 @@ impl<L: RaftLeaderId> Replica<L> {
             self.transfer(now, to);
             // If this transfer fails, the predecessor may be the only voter that can take over.
             self.set_predecessor(None);
+        }
+    }
+
+    /// Notes that this node follows a leader. On a log-only voter, the transfers up to now no longer count as failed.
+    pub(crate) fn forget_failed_transfers(&mut self) {
+        if let Some((at, _)) = self.last_transfer
+            && self.is_log_only()
+        {
+            self.last_transfer = Some((at, 0));
         }
     }
 

@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 /// the date for long after a large correction. If a command needs the date, put that into the command.
 ///
 /// Before it stamps commands, the leader reads the clocks of a majority. That usually takes one round trip, without the disk. Sometimes a
-/// round also waits for the other voters, for at most a fifth of the election timeout, or a heartbeat if that is longer:
+/// round also waits for the other voters, for at most a fifth of the minimum election timeout, or a heartbeat if that is longer:
 ///
 /// - Twice a second, the leader reads all clocks, in two rounds. Commands wait for these rounds.
 /// - One of the nearest voters has just returned.

@@ -473,7 +473,7 @@ impl<L: Ids> Cluster<L> {
     }
 
     /// Like [`run`](Self::run), while all other nodes stand still.
-    fn run_among(&mut self, ms: u64, some: &BTreeSet<u64>) {
+    pub fn run_among(&mut self, ms: u64, some: &BTreeSet<u64>) {
         for _ in 0..ms.div_ceil(5) {
             self.now_us += 5_000;
             for id in some.iter().filter(|id| self.nodes[id].up).copied().collect::<Vec<_>>() {
