@@ -29,7 +29,7 @@ pub(crate) const LOG_ONLY_DELAY_TIMEOUTS: u32 = 2;
 /// Election timeouts for which a leader leads before it hands over to a preferred voter.
 const LEADS_MIN: u32 = 4;
 
-/// Maximum number of times that this period doubles.
+/// Maximum number of times that this period doubles, and of failed transfers for which a log-only leader waits.
 const DOUBLINGS_MAX: u32 = 6;
 
 /// Election timeouts for which a log-only leader waits for a voter that gains no entry. The cluster serves nothing during this wait.
@@ -127,7 +127,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// Hands leadership over to a voter that should rather lead, once that voter has caught up.
     ///
     /// A leader first leads for a while, and for longer each time: its successor may fail again and again. A log-only leader serves no
-    /// client, so it waits only one election timeout for each transfer that has failed. Other voters catch up in that time.
+    /// client, so it waits at most one election timeout for each transfer that has failed. Other voters catch up in that time.
     pub(crate) fn transfer_to_preferred(&mut self, now: Time) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         // Under bursts of writes, a voter may never be ready at two heartbeats in a row. So the transfer stays due, but only for a lease.
