@@ -30,8 +30,8 @@ const TURNS_PER_HEARTBEAT: u32 = 10;
 const STALL_FACTOR: u32 = 3;
 const STALL_MEMORY_TIMEOUTS: u32 = 10;
 
-/// Maximum extension of an election, in maximum election timeouts.
-const EXTENSION_TIMEOUTS_MAX: u32 = 8;
+/// Maximum extension of an election, in maximum election timeouts. A voter may have to save two votes, if a rival has asked it first.
+const EXTENSION_TIMEOUTS_MAX: u32 = 16;
 
 /// When the voters replace a leader that has failed. The quick modes need pre-votes; without these, each adds an election timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
