@@ -78,6 +78,11 @@ impl ForeignHandshakes {
         self.answered.notify_one();
     }
 
+    /// A member of this cluster has presented itself with this address, so an earlier answer from there no longer counts.
+    fn note_member(&self, address: &str) {
+        self.answers.lock().remove(address);
+    }
+
     /// Waits until a node of another cluster answers.
     pub(crate) async fn answered(&self) {
         self.answered.notified().await;
@@ -152,6 +157,7 @@ impl Roster for NodeRoster {
     }
 
     fn note_start(&self, member: &PeerIdentity, is_established: bool) -> BoxFuture<'_, io::Result<()>> {
+        self.reports.note_member(&member.address);
         let (uid, start) = (Uid(member.uid), member.start());
         if let Some(latest) = self.starts.latest(uid)
             && is_established
