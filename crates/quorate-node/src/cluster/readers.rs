@@ -27,6 +27,7 @@ use crate::cluster::type_exchange::store;
 use crate::state::application::command::{Encoding, LogCommand};
 use crate::state::checks::command_types::{CommandTypes, ProbeAnswer};
 use crate::state::records::admission::RETRY_AFTER;
+use crate::state::records::quorums::Quorums;
 
 /// A member that was silent gets this fraction of a heartbeat interval, in case it has just returned.
 const SILENT_WAIT_DIVISOR: u32 = 5;
@@ -72,7 +73,9 @@ impl ReaderCheck<'_> {
                     error = NotAccepted::NoLeader { waited: within }.into();
                 }
                 if !answers.is_outdated
-                    && (answers.absent.is_empty() || self.quorum_responds(&answers.absent).await)
+                    && (answers.absent.is_empty()
+                        || quorum_responds(self.local, self.peers, &answers.absent, self.has_quorum_without)
+                            .await)
                 {
                     return answers;
                 }
@@ -88,28 +91,6 @@ impl ReaderCheck<'_> {
             verdicts.push(self.judge(position, command, &answers, deadline).await);
         }
         verdicts
-    }
-
-    /// Whether a quorum runs without the `absent` members. Otherwise the command would need one of them to be committed. That member
-    /// would then stop at it, and leave the cluster without a quorum.
-    async fn quorum_responds(&self, absent: &BTreeSet<NodeId>) -> bool {
-        let membership = self.local.metrics().membership_config;
-        let within = self.local.timeouts().election_max;
-        let mut missing = absent.clone();
-        let mut calls = FuturesUnordered::new();
-        for (id, member) in membership.nodes() {
-            if *id != self.local.id() && missing.insert(*id) {
-                calls.push(async move { self.peers.version_of((*id, member), within).await.map(|_| *id) });
-            }
-        }
-        while !(self.has_quorum_without)(&missing) {
-            match calls.next().await {
-                Some(Ok(id)) => _ = missing.remove(&id),
-                Some(Err(_)) => {}
-                None => return false,
-            }
-        }
-        true
     }
 
     async fn judge(
@@ -261,4 +242,54 @@ impl ReaderCheck<'_> {
         }
         try_join_all(calls).await
     }
+}
+
+/// Whether member `id` runs another program, and so reads the commands of the main group before this node proposes them.
+pub(crate) fn is_reader(local: &LocalMember, id: NodeId) -> bool {
+    let state = local.state();
+    let Some(types) = state.command_types() else { return false };
+    let is_checked = !types.is_versioned() && !types.has_groups();
+    is_checked && !state.members().settings.of(id).log_only && types.other_program(id).is_some()
+}
+
+/// Whether a quorum needs a reader to which the link is `broken`. Commands then never reach the log, so no entry shows the stall.
+pub(crate) async fn lacks_reader(
+    local: &LocalMember,
+    peers: &Peers,
+    broken: &BTreeMap<NodeId, String>,
+) -> bool {
+    let absent = BTreeSet::from_iter(broken.keys().copied().filter(|id| is_reader(local, *id)));
+    if absent.is_empty() {
+        return false;
+    }
+    let quorums = Quorums::of(local.metrics().membership_config.membership());
+    let has_quorum_without = |absent: &BTreeSet<NodeId>| quorums.can_commit(|id| !absent.contains(id));
+    !quorum_responds(local, peers, &absent, &has_quorum_without).await
+}
+
+/// Whether a quorum runs without the `absent` members. Otherwise the command would need one of them to be committed. That member
+/// would then stop at it, and leave the cluster without a quorum.
+async fn quorum_responds(
+    local: &LocalMember,
+    peers: &Peers,
+    absent: &BTreeSet<NodeId>,
+    has_quorum_without: HasQuorumWithout<'_>,
+) -> bool {
+    let membership = local.metrics().membership_config;
+    let within = local.timeouts().election_max;
+    let mut missing = absent.clone();
+    let mut calls = FuturesUnordered::new();
+    for (id, member) in membership.nodes() {
+        if *id != local.id() && missing.insert(*id) {
+            calls.push(async move { peers.version_of((*id, member), within).await.map(|_| *id) });
+        }
+    }
+    while !has_quorum_without(&missing) {
+        match calls.next().await {
+            Some(Ok(id)) => _ = missing.remove(&id),
+            Some(Err(_)) => {}
+            None => return false,
+        }
+    }
+    true
 }

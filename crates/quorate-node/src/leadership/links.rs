@@ -26,6 +26,7 @@ use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::ProbeReply;
 use crate::cluster::peers::Peers;
+use crate::cluster::readers::is_reader;
 use crate::leadership::Leadership;
 use crate::leadership::eligibility::Eligibility;
 
@@ -96,6 +97,12 @@ impl Links {
 
     pub(crate) fn is_broken_to_leader(&self) -> bool {
         self.leader().is_some_and(|leader| self.broken().contains_key(&leader))
+    }
+
+    /// Whether this member runs, and [reads the commands](is_reader) of this node. Its link then matters on a follower too.
+    pub(crate) fn is_connected_reader(&self, id: NodeId) -> bool {
+        let is_connected = |member: Member| self.peers.transport().is_connected(Some(member.uid.0));
+        is_reader(&self.local, id) && self.member(id).is_some_and(is_connected)
     }
 
     /// Probes all other voters once. Returns those that have a working link with this node, and would vote.
@@ -174,7 +181,9 @@ impl Links {
                 let voters = self.other_voters().into_iter().filter(|_| is_suspect);
                 voters.chain(failed).chain(self.leadership.stalled(&metrics, 1)).collect()
             }
-            Some(leader) if !suspects.contains(&leader) => &failed & &[leader].into(),
+            Some(leader) if !suspects.contains(&leader) => {
+                failed.into_iter().filter(|id| *id == leader || self.is_connected_reader(*id)).collect()
+            }
             _ => self.other_voters(),
         });
         // On a leader, a member that is down has its own alarm.

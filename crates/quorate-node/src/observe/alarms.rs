@@ -118,7 +118,9 @@ fn link_alarms(
         // Without heartbeats between the two, the other member may just be down.
         let (contact, timeout) = (MemberProgress::of(metrics).contact, group.local.timeouts().election_max);
         let matters = |id| {
-            metrics.current_leader.as_ref() == Some(id) || contact.get(id).is_some_and(|age| *age < timeout)
+            metrics.current_leader.as_ref() == Some(id)
+                || contact.get(id).is_some_and(|age| *age < timeout)
+                || group.links.is_connected_reader(*id)
         };
         for (id, cause) in broken.iter().filter(|(id, _)| matters(*id)) {
             let advice =

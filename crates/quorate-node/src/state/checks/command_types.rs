@@ -249,6 +249,11 @@ impl CommandTypes {
         is_checked && (self.is_mixed.load(Ordering::Relaxed) || self.has_new_positions(command))
     }
 
+    /// Whether the state gives its commands versions, which replace the check of their types.
+    pub(crate) fn is_versioned(&self) -> bool {
+        self.program.is_versioned
+    }
+
     /// Identifies the program of this node.
     pub(crate) fn own_program(&self) -> Option<&str> {
         self.own.id.as_deref()
