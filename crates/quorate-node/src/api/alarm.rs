@@ -81,6 +81,7 @@ pub enum AlarmKind {
     /// This node has [computed something else](crate::docs::divergence) from the log than other members, or than before its restart.
     Diverged,
     /// Heartbeats pass between the leader and a member, but large packets do not, or one of the two cannot connect to the other.
+    /// During an upgrade, it can also be a link with a member that must read the commands of this node first.
     BrokenLink,
     /// Syncs on a disk of this node take half a second or more. The node works, but writes and elections are slow.
     SlowDisk,

@@ -143,11 +143,9 @@ impl ReaderCheck<'_> {
 
     async fn ask_programs(&self, deadline: Instant) -> ProgramAnswers {
         let membership = self.local.metrics().membership_config;
-        let applied = self.local.state().members();
         let mut programs = BTreeMap::<String, Vec<Recipient<'_>>>::new();
         for (id, member) in membership.nodes() {
-            let reads_commands = self.types.has_groups() || !applied.settings.of(*id).log_only;
-            if reads_commands && let Some(program) = self.types.other_program(*id) {
+            if let Some(program) = reading_program(self.local, self.types, *id) {
                 programs.entry(program).or_default().push((*id, member));
             }
         }
@@ -244,27 +242,43 @@ impl ReaderCheck<'_> {
     }
 }
 
-/// Whether member `id` runs another program, and so reads the commands of the main group before this node proposes them.
-pub(crate) fn is_reader(local: &LocalMember, id: NodeId) -> bool {
-    let state = local.state();
-    let Some(types) = state.command_types() else { return false };
-    let is_checked = !types.is_versioned() && !types.has_groups();
-    is_checked && !state.members().settings.of(id).log_only && types.other_program(id).is_some()
+/// The program of member `id`, if it is another one, and the member reads commands.
+fn reading_program(local: &LocalMember, types: &CommandTypes, id: NodeId) -> Option<String> {
+    let program = types.other_program(id)?;
+    let reads_commands = types.has_groups() || !local.state().members().settings.of(id).log_only;
+    reads_commands.then_some(program)
 }
 
-/// Whether a quorum needs a reader to which the link is `broken`. Commands then never reach the log, so no entry shows the stall.
-pub(crate) async fn lacks_reader(
+/// The members that read the commands of the main group before this node proposes them, each with its program.
+pub(crate) fn readers(local: &LocalMember) -> BTreeMap<NodeId, String> {
+    let state = local.state();
+    let Some(types) = state.command_types() else { return BTreeMap::new() };
+    if types.is_versioned() || types.has_groups() {
+        return BTreeMap::new();
+    }
+    let membership = local.metrics().membership_config;
+    membership.nodes().filter_map(|(id, _)| Some((*id, reading_program(local, types, *id)?))).collect()
+}
+
+/// The [readers] for which commands wait, among the members to which the link is `broken`. Such commands never reach the log, so no
+/// entry shows the stall.
+pub(crate) async fn awaited_readers(
     local: &LocalMember,
     peers: &Peers,
-    broken: &BTreeMap<NodeId, String>,
-) -> bool {
-    let absent = BTreeSet::from_iter(broken.keys().copied().filter(|id| is_reader(local, *id)));
-    if absent.is_empty() {
-        return false;
-    }
+    broken: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let readers = readers(local);
+    let can_answer = |id: NodeId| !broken.contains(&id) && !local.down.contains(id);
+    let is_present = |program: &String| readers.iter().any(|(id, its)| its == program && can_answer(*id));
+    let absent = readers.iter().filter(|(_, program)| !is_present(program)).map(|(id, _)| *id);
+    let absent = BTreeSet::from_iter(absent);
+
     let quorums = Quorums::of(local.metrics().membership_config.membership());
     let has_quorum_without = |absent: &BTreeSet<NodeId>| quorums.can_commit(|id| !absent.contains(id));
-    !quorum_responds(local, peers, &absent, &has_quorum_without).await
+    if absent.is_disjoint(broken) || quorum_responds(local, peers, &absent, &has_quorum_without).await {
+        return BTreeSet::new();
+    }
+    &absent & broken
 }
 
 /// Whether a quorum runs without the `absent` members. Otherwise the command would need one of them to be committed. That member

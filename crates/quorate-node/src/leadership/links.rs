@@ -7,6 +7,8 @@
 //! Probes begin only after a lack of progress, and go on until one passes. A leader probes a member whose log stands still, and both
 //! ends probe after a failed call. A node without a working link to a leader probes all voters, and chooses one of them as the **relay**
 //! for its requests. One hop is enough: a quorum around this node has a voter in common with the leader's quorum.
+//!
+//! During an upgrade, a follower also needs its links with the [readers] of its commands, and probes them after a failed call.
 
 mod quorum;
 mod space;
@@ -26,7 +28,7 @@ use crate::cluster::health::HealthCondition;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::ProbeReply;
 use crate::cluster::peers::Peers;
-use crate::cluster::readers::is_reader;
+use crate::cluster::readers::{awaited_readers, readers};
 use crate::leadership::Leadership;
 use crate::leadership::eligibility::Eligibility;
 
@@ -45,6 +47,8 @@ pub(crate) struct Links {
     failures: Mutex<BTreeMap<NodeId, LinkFailure>>,
     /// The links on which the groups of a fleet have made no progress since the last probes.
     suspects_of_groups: Mutex<BTreeSet<NodeId>>,
+    /// The broken links for which the commands of this node wait, as of the last probes under the current leader.
+    awaited_readers: Mutex<BTreeSet<NodeId>>,
     space_questions: Mutex<SpaceQuestions>,
 }
 
@@ -69,6 +73,7 @@ impl Links {
             eligibility,
             failures: Mutex::default(),
             suspects_of_groups: Mutex::default(),
+            awaited_readers: Mutex::default(),
             space_questions: Mutex::default(),
         }
     }
@@ -99,10 +104,9 @@ impl Links {
         self.leader().is_some_and(|leader| self.broken().contains_key(&leader))
     }
 
-    /// Whether this member runs, and [reads the commands](is_reader) of this node. Its link then matters on a follower too.
-    pub(crate) fn is_connected_reader(&self, id: NodeId) -> bool {
-        let is_connected = |member: Member| self.peers.transport().is_connected(Some(member.uid.0));
-        is_reader(&self.local, id) && self.member(id).is_some_and(is_connected)
+    /// The members with another program for which the commands of this node wait, because the link with them is broken.
+    pub(crate) fn awaited_readers(&self) -> BTreeSet<NodeId> {
+        self.awaited_readers.lock().clone()
     }
 
     /// Probes all other voters once. Returns those that have a working link with this node, and would vote.
@@ -138,6 +142,7 @@ impl Links {
         loop {
             let leader = self.leader();
             self.peers.set_relay(None);
+            self.awaited_readers.lock().clear();
             let interval = if leader.is_some() { timeouts.election_max } else { timeouts.heartbeat };
             let replaced = async {
                 while self.leader() == leader {
@@ -164,6 +169,11 @@ impl Links {
             let is_cut_off =
                 !self.reaches_leader() && began.elapsed() >= interval.saturating_mul(BROKEN_TIMEOUTS);
             self.peers.set_relay(relay.filter(|_| is_cut_off).and_then(|id| Some((id, self.member(id)?))));
+            if leader.is_some() {
+                let broken = self.broken().into_keys().collect();
+                let awaited = awaited_readers(&self.local, &self.peers, &broken).await;
+                *self.awaited_readers.lock() = awaited;
+            }
             sleep(interval).await;
             suspects = self.suspects(leader);
             self.failures.lock().retain(|id, _| suspects.contains(id));
@@ -182,7 +192,8 @@ impl Links {
                 voters.chain(failed).chain(self.leadership.stalled(&metrics, 1)).collect()
             }
             Some(leader) if !suspects.contains(&leader) => {
-                failed.into_iter().filter(|id| *id == leader || self.is_connected_reader(*id)).collect()
+                let readers = readers(&self.local);
+                failed.into_iter().filter(|id| *id == leader || readers.contains_key(id)).collect()
             }
             _ => self.other_voters(),
         });

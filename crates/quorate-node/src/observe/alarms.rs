@@ -97,7 +97,7 @@ fn stall_alarms(group: &MainGroup, raise: &mut impl FnMut(AlarmKind, String)) {
     }
 }
 
-/// The alarms about the links between the leader and the other members.
+/// The alarms about the links that commits need.
 fn link_alarms(
     group: &MainGroup,
     metrics: &RaftMetrics<NodeConfig>,
@@ -117,18 +117,28 @@ fn link_alarms(
     } else {
         // Without heartbeats between the two, the other member may just be down.
         let (contact, timeout) = (MemberProgress::of(metrics).contact, group.local.timeouts().election_max);
-        let matters = |id| {
-            metrics.current_leader.as_ref() == Some(id)
-                || contact.get(id).is_some_and(|age| *age < timeout)
-                || group.links.is_connected_reader(*id)
+        let has_heartbeats = |id| {
+            metrics.current_leader.as_ref() == Some(id) || contact.get(id).is_some_and(|age| *age < timeout)
         };
-        for (id, cause) in broken.iter().filter(|(id, _)| matters(*id)) {
-            let advice =
-                advice(group, "check the MTU, the firewall and the name resolution of both machines");
-            let text = format!(
-                "the link between node {} and node {id} carries heartbeats, but a probe fails ({cause}): {advice}",
-                group.local.id()
-            );
+        let awaited = group.links.awaited_readers();
+        let me = group.local.id();
+        for (id, cause) in &broken {
+            let text = if has_heartbeats(id) {
+                let advice =
+                    advice(group, "check the MTU, the firewall and the name resolution of both machines");
+                format!(
+                    "the link between node {me} and node {id} carries heartbeats, but a probe fails ({cause}): {advice}"
+                )
+            } else if awaited.contains(id) {
+                let advice =
+                    advice(group, "start the voters that are down, or check the network between the two");
+                format!(
+                    "the commands of node {me} wait for node {id}, which runs another program and must read them first, but a probe \
+                     fails ({cause}): {advice}"
+                )
+            } else {
+                continue;
+            };
             raise(AlarmKind::BrokenLink, text);
         }
     }
