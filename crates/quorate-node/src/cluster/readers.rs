@@ -252,8 +252,8 @@ fn reading_program(local: &LocalMember, types: &CommandTypes, id: NodeId) -> Opt
 /// The members that read the commands of the main group before this node proposes them, each with its program.
 pub(crate) fn readers(local: &LocalMember) -> BTreeMap<NodeId, String> {
     let state = local.state();
-    let Some(types) = state.command_types() else { return BTreeMap::new() };
-    if types.is_versioned() || types.has_groups() {
+    let Some(types) = state.own_command_types() else { return BTreeMap::new() };
+    if types.is_versioned() {
         return BTreeMap::new();
     }
     let membership = local.metrics().membership_config;

@@ -47,7 +47,7 @@ pub(crate) struct Links {
     failures: Mutex<BTreeMap<NodeId, LinkFailure>>,
     /// The links on which the groups of a fleet have made no progress since the last probes.
     suspects_of_groups: Mutex<BTreeSet<NodeId>>,
-    /// The broken links for which the commands of this node wait, as of the last probes under the current leader.
+    /// The members for which the commands of this node waited after the last round of probes.
     awaited_readers: Mutex<BTreeSet<NodeId>>,
     space_questions: Mutex<SpaceQuestions>,
 }
@@ -106,7 +106,10 @@ impl Links {
 
     /// The members with another program for which the commands of this node wait, because the link with them is broken.
     pub(crate) fn awaited_readers(&self) -> BTreeSet<NodeId> {
-        self.awaited_readers.lock().clone()
+        let awaited = self.awaited_readers.lock().clone();
+        let broken = self.broken();
+        // One link that works again may end the wait, and the round lasts until its slowest probe has failed.
+        if awaited.iter().all(|id| broken.contains_key(id)) { awaited } else { BTreeSet::new() }
     }
 
     /// Probes all other voters once. Returns those that have a working link with this node, and would vote.
@@ -142,7 +145,6 @@ impl Links {
         loop {
             let leader = self.leader();
             self.peers.set_relay(None);
-            self.awaited_readers.lock().clear();
             let interval = if leader.is_some() { timeouts.election_max } else { timeouts.heartbeat };
             let replaced = async {
                 while self.leader() == leader {
