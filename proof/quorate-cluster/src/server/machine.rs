@@ -110,6 +110,11 @@ impl Machine {
         self.backend.files(&self.data().join("state"))
     }
 
+    /// Whether a state on disk has its marker.
+    pub(crate) fn has_complete_state(&self) -> bool {
+        self.state_files().iter().any(|(file, _)| file.extension().is_some_and(|ending| ending == "whole"))
+    }
+
     /// The free bytes of its fullest disk, if its disks can be filled.
     pub(crate) fn free(&self) -> Option<u64> {
         self.backend.free(self)

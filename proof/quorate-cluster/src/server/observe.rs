@@ -109,8 +109,11 @@ impl World {
             let machine = self.machine(number);
             machine.id = machine.printed_id().unwrap_or(machine.id);
         }
+        // A move to disk ends only after the last entries of the log are applied, which may need a leader.
+        if self.disk(number).moves_to_disk && self.machine(number).has_complete_state() {
+            self.disk(number).is_on_disk = true;
+        }
         let disk = self.disk(number);
-        disk.is_on_disk |= disk.moves_to_disk;
         if let (Some(uid), version) = (disk.uid.clone(), disk.version) {
             self.latest.insert(uid, version);
         }

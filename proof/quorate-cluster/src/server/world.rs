@@ -82,7 +82,7 @@ pub(crate) struct Disk {
     /// Whether it becomes a member without joining as a new node: an operator has added it, or its disk is back.
     pub(crate) is_added: bool,
     pub(crate) is_log_only: bool,
-    /// Whether a node has answered with its state on disk.
+    /// Whether a node has answered with a complete state on disk.
     pub(crate) is_on_disk: bool,
     /// Whether this start asks for that.
     pub(crate) moves_to_disk: bool,
@@ -401,7 +401,8 @@ impl World {
         let excuse =
             excuse.or_else(|| self.lacks_space(number, &words).then(|| "it has no space".to_owned()));
         // An error of the engine stops its node, and the engine of the server opens files while it runs.
-        let has_engine_failed = self.disk(number).is_on_disk && words.contains("Too many open files");
+        let has_engine = self.disk(number).is_on_disk || self.disk(number).moves_to_disk;
+        let has_engine_failed = has_engine && words.contains("Too many open files");
         let excuse = excuse.or_else(|| has_engine_failed.then(|| "its state can open no file".to_owned()));
         let machine = self.machine(number);
         if let Some(panic) = machine.panicked() {
