@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate::sessions::Sessions;
-use quorate_host::Host;
+use quorate_host::{Host, HostDirectory};
+use quorate_log::Log;
 
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::lifecycle::Lifecycle;
@@ -46,6 +47,7 @@ pub(crate) struct Conversion {
     identity: Arc<DirectoryIdentity>,
     state: Arc<ReplicatedState>,
     snapshots: Arc<NodeSnapshots>,
+    log: Log<HostDirectory>,
     /// The last index of the log at the start.
     last_index: Option<u64>,
 }
@@ -64,6 +66,7 @@ impl Conversion {
             identity: identity.clone(),
             state: storage.replicated.clone(),
             snapshots: storage.snapshots.clone(),
+            log: storage.log.log().clone(),
             last_index: bounds.entries.map(|(_, last)| last),
         }))
     }
@@ -79,16 +82,24 @@ impl Conversion {
         if let Some(damage) = self.state.damage() {
             return Err(failed(damage.cause().unwrap_or_default()));
         }
-        let Some(last) = self.last_index.filter(|last| self.state.applied() < Some(*last)) else {
+        if self.has_replayed() {
             return self.finish(data_dir).await;
-        };
+        }
+        tracing::info!("the move of the state to disk waits until the last entries of the log are committed");
         lifecycle.spawn(async move {
-            self.state.wait_applied_index(last).await;
+            self.state.wait_until(|_| self.has_replayed()).await;
             if let Err(error) = self.finish(data_dir).await {
                 tracing::warn!(%error, "cannot finish the move of the state to disk; the next start does");
             }
         });
         Ok(())
+    }
+
+    /// Whether the entries from before the start are applied. A new leader may replace them by fewer, and an idle log does not grow.
+    fn has_replayed(&self) -> bool {
+        let Ok(bounds) = self.log.bounds() else { return false };
+        let last_index_now = bounds.entries.map(|(_, last)| last);
+        self.state.applied() >= self.last_index.min(last_index_now)
     }
 
     /// Makes the store the state of the directory, and removes the snapshots.
@@ -100,7 +111,9 @@ impl Conversion {
             let cleared = self.identity.mark_parts().and_then(|()| self.snapshots.clear());
             cleared.map_err(|error| unwritten(&data_dir, &error))
         };
-        Host::default().blocking(finish).await.map_err(|error| unusable(&error))?
+        Host::default().blocking(finish).await.map_err(|error| unusable(&error))??;
+        tracing::info!("the state has moved to disk");
+        Ok(())
     }
 }
 

@@ -287,6 +287,7 @@ impl World {
         let is_calm = self.is_calm(&report.uid);
         let has_successor = self.model.clusters() == 1 && !self.serving().is_empty();
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
+        let is_moving = self.disk(number).moves_to_disk && !self.disk(number).is_on_disk;
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
         let machine = self.machine(number);
@@ -310,6 +311,8 @@ impl World {
             "is not ready, and no alarm says why"
         } else if must_answer && has_moved && machine.state_files().is_empty() {
             "had its state on disk, and has it in memory now"
+        } else if must_answer && is_calm && is_moving && !machine.has_postponed_move() {
+            "does not end the move of its state to disk"
         } else if must_answer && wants_to_vote && kinds.is_empty() {
             "has joined to vote and stays a learner, and no alarm says why"
         } else if is_calm && kinds.iter().any(|kind| FALSE_ALARMS.contains(kind)) {

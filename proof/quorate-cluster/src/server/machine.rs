@@ -110,11 +110,6 @@ impl Machine {
         self.backend.files(&self.data().join("state"))
     }
 
-    /// Whether a state on disk has its marker.
-    pub(crate) fn has_complete_state(&self) -> bool {
-        self.state_files().iter().any(|(file, _)| file.extension().is_some_and(|ending| ending == "whole"))
-    }
-
     /// The free bytes of its fullest disk, if its disks can be filled.
     pub(crate) fn free(&self) -> Option<u64> {
         self.backend.free(self)
@@ -224,6 +219,18 @@ impl Machine {
     fn words(&self) -> String {
         let log = self.backend.log(self);
         log.rfind("-- start").and_then(|start| log.get(start..)).unwrap_or(&log).to_owned()
+    }
+
+    /// Whether the move of its state to disk has had to wait for a leader, and has not ended yet.
+    pub(crate) fn is_moving_to_disk(&self) -> bool {
+        let words = self.words();
+        words.contains("the move of the state to disk waits")
+            && !words.contains("the state has moved to disk")
+    }
+
+    /// Whether such a move is left to the next start, after an error of the disk.
+    pub(crate) fn has_postponed_move(&self) -> bool {
+        self.words().contains("cannot finish the move of the state to disk")
     }
 
     /// The id that the node has printed at its last start.

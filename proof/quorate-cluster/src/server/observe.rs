@@ -109,8 +109,8 @@ impl World {
             let machine = self.machine(number);
             machine.id = machine.printed_id().unwrap_or(machine.id);
         }
-        // A move to disk ends only after the last entries of the log are applied, which may need a leader.
-        if self.disk(number).moves_to_disk && self.machine(number).has_complete_state() {
+        let may_move = self.disk(number).moves_to_disk && !self.disk(number).is_on_disk;
+        if may_move && !self.machine(number).is_moving_to_disk() {
             self.disk(number).is_on_disk = true;
         }
         let disk = self.disk(number);
