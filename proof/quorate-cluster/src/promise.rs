@@ -72,7 +72,8 @@ pub(crate) enum Promise {
     ///
     /// Fleet: a group changes its term beside a preferred voter with a slow disk.
     HandsOver,
-    /// Servers and services: a node with a missing folder or a damaged value does not repair itself, although a majority serves.
+    /// Servers and services: a node with a missing folder or a damaged value does not repair itself, although a majority serves. Or a move
+    /// to disk does not end, although all nodes are healthy.
     ///
     /// Fleet: 45 s after `absence_max`, a failed node still has a replica or votes in the catalog, a group or the catalog has fewer voters
     /// than it could, a replica lacks a command, or a member is removed.

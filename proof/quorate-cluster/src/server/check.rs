@@ -61,7 +61,7 @@ impl World {
 
     /// Checks that everyone who must serve does, that new nodes are members, that all reads are complete, and that nodes tell the truth.
     pub(crate) fn check(&mut self) -> Result<(), Trouble> {
-        // A repair must not need the writes of the check.
+        // A repair or a move to disk must not need the writes of the check.
         self.eventually(&[Self::late_repair, Self::late_service, Self::late_truth])?;
         self.check_preferred()
     }
@@ -133,7 +133,7 @@ impl World {
         self.model.must_serve(&self.healthy_uids(FreeSpace::Plenty))
     }
 
-    /// A machine whose node repairs a loss, and can.
+    /// A machine whose node repairs a loss or moves its state to disk, and can finish that.
     fn late_repair(&mut self) -> Result<Late, Trouble> {
         let healing = self.model.must_heal(&self.healthy_uids(FreeSpace::Plenty));
         for number in self.awake() {
@@ -143,6 +143,11 @@ impl World {
             }
             if self.is_among(number, &healing) && self.report(number)?.is_none_or(|it| it.is_repairing()) {
                 return late("does not repair itself");
+            }
+            let uid = self.uid(number);
+            let is_moving = self.disk(number).moves_to_disk && self.machine(number).is_moving_to_disk();
+            if is_moving && self.is_calm(&uid) && !self.machine(number).has_postponed_move() {
+                return late("does not end the move of its state to disk");
             }
         }
         Ok(None)
@@ -287,7 +292,6 @@ impl World {
         let is_calm = self.is_calm(&report.uid);
         let has_successor = self.model.clusters() == 1 && !self.serving().is_empty();
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
-        let is_moving = self.disk(number).moves_to_disk && !self.disk(number).is_on_disk;
         let wants_to_vote =
             self.disk(number).joins && !self.disk(number).is_added && !self.model.has_voted(&report.uid);
         let machine = self.machine(number);
@@ -311,8 +315,6 @@ impl World {
             "is not ready, and no alarm says why"
         } else if must_answer && has_moved && machine.state_files().is_empty() {
             "had its state on disk, and has it in memory now"
-        } else if must_answer && is_calm && is_moving && !machine.has_postponed_move() {
-            "does not end the move of its state to disk"
         } else if must_answer && wants_to_vote && kinds.is_empty() {
             "has joined to vote and stays a learner, and no alarm says why"
         } else if is_calm && kinds.iter().any(|kind| FALSE_ALARMS.contains(kind)) {
