@@ -45,7 +45,7 @@ struct Arguments {
     /// Another build of it, which the act `upgrade` switches to and from
     #[arg(long, value_name = "PATH", requires = "processes")]
     older: Option<PathBuf>,
-    /// Print each act and request of a simulation, and the log lines that QUORATE_LOG chooses
+    /// Print each act and request of a simulation, and the log lines; QUORATE_LOG adds more of them
     #[arg(long, conflicts_with = "processes")]
     verbose: bool,
     /// Begin each sequence of `fleet` with `on-disk`, also the fixed cases

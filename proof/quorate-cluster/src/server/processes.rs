@@ -178,7 +178,7 @@ impl Processes {
     fn program(&self, is_older: bool) -> Command {
         let older = self.older.as_ref().filter(|_| is_older);
         let mut command = Command::new(older.unwrap_or(&self.newer));
-        command.env("NO_COLOR", "1").env_remove("QUORATE_TOKEN");
+        command.env("NO_COLOR", "1").env_remove("QUORATE_TOKEN").env_remove("QUORATE_LOG");
         command.envs((self.workload != Workload::Server).then(|| (notebook::VARIABLE, self.workload.name())));
         command.envs((!is_older).then(|| ("QUORATE_MUTANT", self.mutant.to_string())));
         command

@@ -8,8 +8,8 @@ use std::io;
 use std::time::UNIX_EPOCH;
 
 use quorate_host::Host;
-use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::filter::{FilterExt as _, LevelFilter, Targets};
+use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 
 use super::here;
 
@@ -29,14 +29,16 @@ thread_local! {
 /// Adds the events of `tracing` to the log of the machine that runs.
 struct Line;
 
-/// Collects log lines and panics from now on. `QUORATE_LOG` chooses the lines, as for the server.
+/// Collects log lines and panics from now on. `QUORATE_LOG` can only add lines, because oracles read those of the level `info`.
 pub(super) fn listen(is_verbose: bool) {
     EVENTS.with_borrow_mut(|events| events.is_verbose = is_verbose);
-    let wanted = std::env::var("QUORATE_LOG").ok().and_then(|wanted| wanted.parse().ok());
-    let filter = wanted.unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
+    let wanted: Option<Targets> = std::env::var("QUORATE_LOG").ok().and_then(|wanted| wanted.parse().ok());
+    let filter = wanted.unwrap_or_default().or(LevelFilter::INFO);
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).without_time().with_writer(|| Line);
     // It is the only one of this process.
-    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(lines).with(filter));
+    let _ = tracing::subscriber::set_global_default(
+        tracing_subscriber::registry().with(lines.with_filter(filter)),
+    );
     std::panic::set_hook(Box::new(|panic| {
         // For the case that this process does not survive it.
         eprintln!("{panic}");
