@@ -412,6 +412,10 @@ impl Model {
 
     /// The node of `uid` has met the other one, which runs on this version of its directory.
     pub(crate) fn met(&mut self, uid: &str, other: &str, version: u64) {
+        // A start of the copy itself does not show that it is one.
+        if self.directories.get(other).is_some_and(|known| known.older.is_some()) {
+            return;
+        }
         self.met.entry(uid.to_owned()).or_default().insert(other.to_owned(), version);
     }
 
