@@ -412,11 +412,13 @@ impl Model {
 
     /// The node of `uid` has met the other one, which runs on this version of its directory.
     pub(crate) fn met(&mut self, uid: &str, other: &str, version: u64) {
-        // A start of the copy itself does not show that it is one.
-        if self.directories.get(other).is_some_and(|known| known.older.is_some()) {
+        let Some((witness, seen)) = self.directories.get(uid).zip(self.directories.get(other)) else {
             return;
+        };
+        // Only members remember each other, and a start of the copy itself does not show that it is one.
+        if witness.cluster == seen.cluster && seen.older.is_none() {
+            self.met.entry(uid.to_owned()).or_default().insert(other.to_owned(), version);
         }
-        self.met.entry(uid.to_owned()).or_default().insert(other.to_owned(), version);
     }
 
     /// These nodes run. Gives up clusters that go on with an older copy that none of them can recognize.
