@@ -49,6 +49,8 @@ impl Display for Time {
 }
 
 /// Settings of one replica. Durations are real time, not ticks. Limits count log entries unless their name says bytes.
+///
+/// Later releases add fields, so end a struct expression with `..Options::default()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Minimum time that a follower waits for a leader before it campaigns.
@@ -87,6 +89,16 @@ pub struct Options {
     /// A leader steps down if writes are waiting and its disk has flushed none for this long. Such a leader can commit
     /// nothing, but its heartbeats would prevent an election. `None` never steps down.
     pub disk_stall_max: Option<Duration>,
+    /// A leader stays although its flushes take longer than [`disk_stall_max`](Self::disk_stall_max), as long as its log store accepts
+    /// entries and a quorum of the other voters responds.
+    ///
+    /// These voters commit the entries without the leader's disk. If their disks are slow too, another leader could do no better.
+    pub lead_without_flush: bool,
+    /// A leader accepts proposals although no quorum has confirmed it within its lease.
+    pub propose_without_lease: bool,
+    /// While commits follow each other within this time, peers that the quorum does not need get their entries together, after
+    /// [`pass_commit_on`](crate::Replica::pass_commit_on). With `None`, every peer gets them at once.
+    pub quick_commit_max: Option<Duration>,
     /// Maximum entries in one append request.
     pub payload_entries_max: u64,
     /// Maximum unacknowledged entries in flight to one peer.
@@ -125,6 +137,9 @@ impl Default for Options {
             allow_log_reversion: false,
             removed_leader_step_down: Some(Duration::from_millis(150)),
             disk_stall_max: None,
+            lead_without_flush: false,
+            propose_without_lease: false,
+            quick_commit_max: None,
             payload_entries_max: 300,
             inflight_entries_max: 16_384,
             inflight_bytes_max: 16 << 20,

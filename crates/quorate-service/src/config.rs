@@ -1,9 +1,8 @@
 //! Options of the command `serve`, from flags and from a TOML file with the same names.
 
-mod further;
-
 use std::io;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::further::FurtherOptions;
 use crate::secret::without_value;
 
 /// Default address to listen on for clients.
@@ -51,9 +49,11 @@ pub const COMMAND_BYTES_MAX: usize = 2065 * 1024;
 pub struct AddressError;
 
 /// Options as given by the user; each may be missing.
+///
+/// Later releases add fields, so end a struct expression with `..Options::default()`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Parser)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-#[command(name = "serve")]
+#[command(name = "serve", long_about = None)]
 pub struct Options {
     /// Id of this node: not zero, unique in the cluster, never reused
     #[arg(long, help_heading = "This node")]
@@ -101,6 +101,10 @@ pub struct Options {
     #[arg(long, help_heading = "This node")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub log_only: bool,
+    /// Memory that this node may use. It sizes the buffers, and limits a state in memory [default: that of the container or the machine]
+    #[arg(long, value_name = "MIB", help_heading = "This node")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<NonZeroU32>,
     /// With an empty data directory: bootstrap a cluster, or join the one of the nodes in --join. The command `init` does the
     /// same once, and can't be repeated by mistake
     #[arg(long, hide = true, help_heading = "Addresses and cluster")]
@@ -204,6 +208,15 @@ pub struct Options {
     #[arg(long, value_name = "REQUESTS", help_heading = "Traces")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trace_one_in: Option<u64>,
+    /// Compare the states of the members at this interval, such as 30m or 1d; with `never`, this node starts no comparison, also none of
+    /// responses [default: 1h]
+    #[arg(long, value_name = "INTERVAL", help_heading = "Comparing members")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verify_every: Option<String>,
+    /// Send clients to other members while this node differs from the majority; by default, it only raises an alarm
+    #[arg(long, help_heading = "Comparing members")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stop_serving_if_diverged: bool,
 }
 
 /// Validated options, with defaults filled in.
@@ -375,24 +388,17 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
-        self.with_text_except(path, text, &[])
-    }
-
-    /// Leaves the keys in `others` to the caller.
-    fn with_text_except(self, path: &Path, text: &str, others: &[&'static str]) -> Result<Self, ConfigError> {
         let text = text.trim_start_matches(input::MARK);
         let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
         let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
-        let taken = others.iter().filter_map(|key| table.remove(*key)).count();
         if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
             let (path, key) = (path.to_owned(), shown(key).to_owned());
-            let suggestion =
-                others.iter().copied().find(|name| distance(&key, name) <= 3).or_else(|| closest(&key));
+            let suggestion = closest(&key);
             return Err(ConfigError::UnknownKey { path, key, suggestion });
         }
         if let Some(join) = table.get("join").and_then(listed) {
             table.insert("join".to_owned(), join.into());
-        } else if taken == 0 {
+        } else {
             // Check the types here, while the parser still knows the line of each value.
             toml::from_str::<Self>(text).map_err(syntax)?;
         }
@@ -450,6 +456,12 @@ impl Options {
         if self.insecure_peers {
             builder = builder.insecure_peers();
         }
+        if let Some(text) = &self.verify_every {
+            builder = builder.verify_every(verify_interval(text)?);
+        }
+        if self.stop_serving_if_diverged {
+            builder = builder.stop_serving_if_diverged();
+        }
         if let Some(files) =
             peer_tls([self.peer_cert, self.peer_key, self.peer_ca, self.peer_crl].map(at_home))?
         {
@@ -461,7 +473,7 @@ impl Options {
         let tracing = tracing(self.trace_to, self.trace_one_in)?;
         let (advertise, learner, admin_token) = (self.advertise, self.learner, at_home(self.admin_token));
         Ok(Settings {
-            memory_bytes: None,
+            memory_bytes: self.memory_mib.map(|mib| u64::from(mib.get()) << 20),
             id,
             state: self.state.unwrap_or_else(|| StatePlace::of(&data)),
             data,
@@ -577,7 +589,7 @@ fn default_peer_listen(data: &Path) -> String {
 }
 
 /// Names of all options in the file.
-const NAMES: [&str; 35] = [
+const NAMES: &[&str] = &[
     "id",
     "machine",
     "data",
@@ -589,6 +601,7 @@ const NAMES: [&str; 35] = [
     "zone",
     "priority",
     "log-only",
+    "memory-mib",
     "init",
     "join",
     "learner",
@@ -613,6 +626,8 @@ const NAMES: [&str; 35] = [
     "insecure-peers",
     "trace-to",
     "trace-one-in",
+    "verify-every",
+    "stop-serving-if-diverged",
 ];
 
 /// Sets an option of the node, if it is given.
@@ -679,6 +694,15 @@ fn schedule(
     }
 }
 
+/// Parses `--verify-every`. `None` stands for `never`.
+fn verify_interval(text: &str) -> Result<Option<Duration>, ConfigError> {
+    if text == "never" {
+        return Ok(None);
+    }
+    let invalid = || ConfigError::Interval { name: "verify-every", value: shown(text).to_owned() };
+    interval(text).map(Some).ok_or_else(invalid)
+}
+
 /// Parses a number with a unit, such as `90s`, `5m`, `1h` or `7d`.
 pub fn interval(text: &str) -> Option<Duration> {
     let (at, unit) = text.char_indices().next_back()?;
@@ -696,7 +720,7 @@ pub fn interval(text: &str) -> Option<Duration> {
 /// Returns the most similar option, if it is similar enough to suggest.
 fn closest(key: &str) -> Option<&'static str> {
     let key = key.replace('_', "-").to_lowercase();
-    let (distance, name) = NAMES.into_iter().map(|name| (distance(&key, name), name)).min()?;
+    let (distance, name) = NAMES.iter().map(|&name| (distance(&key, name), name)).min()?;
     (distance <= name.len().div_ceil(3)).then_some(name)
 }
 
@@ -800,7 +824,7 @@ mod tests {
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
              skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
-             trace-to = \"t:1\"\ntrace-one-in = 9\n";
+             trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\nstop-serving-if-diverged = true\n";
         let (_dir, path) = file(text);
         let from_file = Options::default().with_file(&path).unwrap();
         let from_flags = given(
@@ -808,13 +832,14 @@ mod tests {
              --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
              --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
-             --trace-to t:1 --trace-one-in 9",
+             --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never --stop-serving-if-diverged",
         );
         assert_eq!(from_file, from_flags);
         let settings = from_file.settings().unwrap();
         let expected = Schedule { every: Duration::from_secs(1800), keep: 5, to: "b".into() };
         assert_eq!((settings.state, settings.backups), (StatePlace::Disk, Some(expected)));
         assert_eq!(settings.tracing, Some(Tracing { to: "t:1".into(), one_in: 9 }));
+        assert_eq!(settings.memory_bytes, Some(512 << 20));
     }
 
     /// Others know a member by its address.
@@ -931,6 +956,7 @@ mod tests {
             (id, "backup-to = \"b\"", "give --backup-every too"),
             (id, "backup-to = \"b\"\nbackup-every = \"0h\"", "such as 90s, 30m, 1h or 1d"),
             (id, "backup-to = \"b\"\nbackup-every = \"й\"", "such as 90s, 30m, 1h or 1d"),
+            (id, "verify-every = \"0\"", "verify-every is \"0\": give a number and a unit"),
             (id, "cert = \"c\"", "give --key too"),
             (id, "key = \"c\"", "give --cert too"),
             (id, "peer-cert = \"c\"", "give --peer-key too"),

@@ -1,4 +1,4 @@
-//! Options that are accepted, and have no effect. Releases accepted them too, so they cause a warning and no error.
+//! Options that are accepted, and have no effect. They cause a warning and no error, so that one command line or file serves all nodes.
 
 use crate::cli::{Global, Reach};
 use crate::config::{Options, StatePlace};

@@ -29,7 +29,7 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
 use crate::cli::{first_token, ignored, output, place};
-use crate::config::{FurtherOptions, LISTEN, Options, Settings, StatePlace};
+use crate::config::{LISTEN, Options, Settings, StatePlace};
 use crate::http::Server;
 use crate::threads::ProtocolThread;
 
@@ -65,8 +65,6 @@ pub struct ServeArgs {
     config: Option<PathBuf>,
     #[command(flatten)]
     options: Options,
-    #[command(flatten)]
-    further: FurtherOptions,
     /// Shut down when standard input ends, so that no child process outlives its parent
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
@@ -74,7 +72,7 @@ pub struct ServeArgs {
 
 impl From<Options> for ServeArgs {
     fn from(options: Options) -> Self {
-        Self { config: None, options, further: FurtherOptions::default(), exit_with_stdin: false }
+        Self { config: None, options, exit_with_stdin: false }
     }
 }
 
@@ -90,18 +88,18 @@ impl ServeArgs {
 
     fn with_file(mut self) -> Result<Self, Failure> {
         if let Some(path) = self.config.take() {
-            self.options = self.further.read_with(self.options, &path)?;
+            self.options = self.options.with_file(&path)?;
         }
         Ok(self)
     }
 
     /// Adds the options in the file, and checks all.
-    fn checked(self) -> Result<((Options, FurtherOptions), Settings), Failure> {
-        let Self { options, further, .. } = self.with_file()?;
-        let settings = further.add_to(options.clone().settings()?)?;
+    fn checked(self) -> Result<(Options, Settings), Failure> {
+        let options = self.with_file()?.options;
+        let settings = options.clone().settings()?;
         options.listen.iter().chain(&options.peer_listen).try_for_each(|address| check_interface(address))?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;
-        Ok(((options, further), settings))
+        Ok((options, settings))
     }
 }
 
@@ -151,7 +149,7 @@ type Hangups<'a> = &'a mut (dyn Stream<Item = ()> + Send + Unpin);
 /// The part of the command that uses only the host.
 async fn run_until(
     application: &dyn Application,
-    (options, further): &(Options, FurtherOptions),
+    options: &Options,
     mut settings: Settings,
     thread: Option<&Arc<ProtocolThread>>,
     mut end: End<'_>,
@@ -170,7 +168,7 @@ async fn run_until(
                     new = renewed.id,
                     "the data directory was missing for a while; joining again with a new id"
                 );
-                settings = further.add_to(renewed)?;
+                settings = renewed;
             }
             Ok(reason) => {
                 break reason.map_or(Ok(()), |reason| Err(stopped(reason, application.has_groups())));

@@ -19,7 +19,7 @@ use crate::vote::RaftVote;
 const APPEND_ENTRIES_MAX: u64 = 4096;
 
 /// Maximum time between commits that counts as quick: a fraction of the millisecond for which a peer is then deferred.
-pub(crate) const QUICK_COMMIT_MAX: Duration = Duration::from_micros(200);
+const QUICK_COMMIT_MAX: Duration = Duration::from_micros(200);
 
 /// The stored state from which the replica starts, and its memberships for the engine.
 pub(crate) fn stored_of<C: RaftTypeConfig>(
@@ -76,6 +76,8 @@ pub(crate) fn options_of(config: &Config) -> Options {
         },
         // A leader with a hanging disk still sends heartbeats. Without this limit, no other node could become leader.
         disk_stall_max: Some(millis(config.election_timeout_max).saturating_mul(2)),
+        lead_without_flush: true,
+        quick_commit_max: Some(QUICK_COMMIT_MAX),
         payload_entries_max: config.max_payload_entries,
         write_entries_max: config.max_append_entries.unwrap_or(APPEND_ENTRIES_MAX),
         proposals_together_max: config.api_batch_capacity(),

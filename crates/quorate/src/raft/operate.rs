@@ -200,7 +200,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
     /// Lets a leader accept writes although no quorum has confirmed it within its lease. They then wait for a quorum. By default
     /// they fail at once, with [`LeaseExpired`](crate::errors::ForwardReason::LeaseExpired).
     pub fn write_without_lease(&self, enabled: bool) {
-        self.engine.step(|state, _| state.replica.set_propose_without_lease(enabled));
+        self.engine.step(|state, _| state.replica.options_mut().propose_without_lease = enabled);
     }
 
     /// Turns pre-votes before an election on or off. See [`Config::enable_pre_vote`](crate::Config::enable_pre_vote).

@@ -104,9 +104,8 @@ pub struct Node<L: Ids> {
 
 /// A new replica. For every other one, all commits count as quick, so that it defers peers as a leader.
 fn replica<L: Ids>(id: u64, options: Options, stored: Stored<L>, now: Time, rng: u64) -> Replica<L> {
-    let mut replica = Replica::new(id, options, stored, now, rng);
-    replica.set_quick_commit_max((rng % 2 == 1).then_some(std::time::Duration::MAX));
-    replica
+    let quick_commit_max = (rng % 2 == 1).then_some(std::time::Duration::MAX);
+    Replica::new(id, Options { quick_commit_max, ..options }, stored, now, rng)
 }
 
 impl<L: Ids> Node<L> {

@@ -120,7 +120,7 @@ impl<H: Send + 'static> Embedded<H> {
     ) -> Result<Self, Failure> {
         let mut arguments = arguments.with_file()?;
         arguments.options.listen.get_or_insert_with(|| address.to_string());
-        let ((options, _), settings) = arguments.checked()?;
+        let (options, settings) = arguments.checked()?;
         let mistakes = [
             (
                 !is_prefix(prefix),
