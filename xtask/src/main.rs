@@ -35,7 +35,7 @@ enum Command {
         #[arg(long)]
         rules: bool,
     },
-    /// Compare our public items with the contract's lists
+    /// Compare our public items with those of openraft
     Contract(Forwarded),
     Features(features::Options),
     /// Simulate the core, the whole library or the storage

@@ -33,6 +33,7 @@ mod names;
 mod on_disk;
 mod operators;
 mod quorums;
+mod released_data;
 mod repair;
 mod replay;
 mod serde_snapshots;

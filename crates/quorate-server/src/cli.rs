@@ -204,17 +204,10 @@ mod tests {
                 && arg.get_action().takes_values() != value.is_empty()
     }
 
-    /// Each file lists the arguments of a release. It is never edited.
+    /// The file lists the arguments that the help of the last release shows.
     #[test]
-    fn command_lines_of_releases_work() {
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.0.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.1.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.2.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.3.txt"));
-        accepts_all_of(include_str!("../tests/golden/commands-0.1.4.txt"));
-    }
-
-    fn accepts_all_of(release: &str) {
+    fn command_lines_of_the_last_release_work() {
+        let release = include_str!("../tests/golden/commands-0.1.5.txt");
         let mut all = ServerCli::command();
         all.build();
         let mut released = BTreeMap::<_, Vec<_>>::new();

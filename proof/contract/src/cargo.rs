@@ -88,8 +88,6 @@ fn rustdoc(packages: &[&Package], features: &[&str], out: &Path, again: bool) ->
     let stand_in = std::env::current_exe().map_err(|error| format!("cannot find myself: {error}"))?;
     let real = std::env::var("RUSTDOC").unwrap_or_else(|_| "rustdoc".to_owned());
     let mut flags = "-Z unstable-options --output-format json --cap-lints allow".to_owned();
-    // Shows the released items that are hidden only to keep the documentation short.
-    flags.push_str(" --cfg contract");
     // Different flags make cargo run rustdoc again.
     flags.push_str(if again { " --cfg contract_again" } else { "" });
     // Makes cargo treat each output folder as a separate run.

@@ -90,25 +90,7 @@ impl Family {
     pub(crate) fn surface_with(&self, name: &str, root: &str, with: &[&str]) -> Result<Surface, String> {
         let mut walk = self.walk(name, root)?;
         for krate in with.iter().filter_map(|name| self.crates.get(*name)) {
-            walk.impls(krate, |_| true)?;
-        }
-        Ok(walk.surface)
-    }
-
-    /// The public items and impls of a crate alone.
-    pub(crate) fn own_surface(&self, name: &str) -> Result<Surface, String> {
-        self.surface_with(name, name, &[name])
-    }
-
-    /// The public items of a crate, and the impls of the types that it re-exports from other crates of ours.
-    pub(crate) fn reexported_surface(&self, name: &str) -> Result<Surface, String> {
-        let mut walk = self.walk(name, name)?;
-        let types = std::mem::take(&mut walk.types);
-        for (_, krate) in self.crates.iter().filter(|(other, _)| *other != name) {
-            let is_reexported = |ty: &Value| {
-                types.contains(&(std::ptr::from_ref(krate), ty["resolved_path"]["id"].to_string()))
-            };
-            walk.impls(krate, is_reexported)?;
+            walk.impls(krate)?;
         }
         Ok(walk.surface)
     }
@@ -122,22 +104,9 @@ impl Family {
         paths.filter(|path| !is_variant(path)).filter_map(|path| path.last()).map(String::as_str).collect()
     }
 
-    /// The old and the new name in each `#[deprecated] pub use New as Old` of a crate.
-    pub(crate) fn deprecated_reexports(&self, name: &str) -> impl Iterator<Item = (String, String)> {
-        let items = self.crates.get(name).and_then(|krate| krate.json["index"].as_object());
-        items.into_iter().flatten().filter(|(_, item)| !item["deprecation"].is_null()).filter_map(
-            |(_, item)| {
-                let import = &item["inner"]["use"];
-                let (old, new) = (import["name"].as_str()?, import["source"].as_str()?.rsplit("::").next()?);
-                (old != new).then(|| (old.to_owned(), new.to_owned()))
-            },
-        )
-    }
-
     fn walk(&self, name: &str, root: &str) -> Result<Walk<'_>, String> {
         let krate = self.crates.get(name).ok_or_else(|| format!("no JSON of `{name}`"))?;
-        let mut walk =
-            Walk { family: self, surface: Surface::default(), open: Vec::new(), types: BTreeSet::new() };
+        let mut walk = Walk { family: self, surface: Surface::default(), open: Vec::new() };
         let id = walk.keep(krate, &krate.json["root"].to_string());
         walk.item(Place { krate, id }, vec![root.to_owned()])?;
         Ok(walk)
@@ -172,8 +141,6 @@ struct Walk<'a> {
     surface: Surface,
     /// The modules being visited, to stop at a module that contains itself.
     open: Vec<(*const Crate, String)>,
-    /// The structs and enums that were found, each with the crate that defines it.
-    types: BTreeSet<(*const Crate, String)>,
 }
 
 impl<'a> Walk<'a> {
@@ -193,12 +160,8 @@ impl<'a> Walk<'a> {
             "constant" | "static" => Kind::Constant,
             _ => return Ok(()),
         };
-        if matches!(item_kind, Kind::Struct | Kind::Enum) {
-            self.types.insert((std::ptr::from_ref(place.krate), place.id.to_owned()));
-        }
         let reader = Reader { family: self.family, krate: place.krate };
-        let mut item = reader.item(item_kind, path.clone(), inner)?;
-        item.serde = serde(json);
+        let item = reader.item(item_kind, path.clone(), inner)?;
         let owner = item.generics.params.clone();
         self.surface.items.push(item);
         let hidden = inner["kind"]["plain"]["has_stripped_fields"] == true;
@@ -358,22 +321,18 @@ impl<'a> Walk<'a> {
         let (_, inner) = inner_of(json)?;
         let mut item = Reader { family: self.family, krate }.item(kind, path, inner)?;
         item.owner = owner.to_vec();
-        item.serde = serde(json);
         item.closed = matches!(kind, Kind::Variant | Kind::Field);
         self.surface.items.push(item);
         Ok(())
     }
 
     /// Reads the impl blocks of a crate for the wanted types.
-    fn impls(&mut self, krate: &Crate, is_wanted: impl Fn(&Value) -> bool) -> Result<(), String> {
+    fn impls(&mut self, krate: &Crate) -> Result<(), String> {
         let Some(index) = krate.json["index"].as_object() else { return Ok(()) };
         let reader = Reader { family: self.family, krate };
         for json in index.values() {
             let inner = &json["inner"]["impl"];
             if inner.is_null() || !inner["blanket_impl"].is_null() || inner["is_negative"] == true {
-                continue;
-            }
-            if !is_wanted(&inner["for"]) {
                 continue;
             }
             let (is_auto, name) = (inner["is_synthetic"] == true, inner["trait"]["path"].as_str());
@@ -399,14 +358,6 @@ impl<'a> Walk<'a> {
         }
         Ok(())
     }
-}
-
-/// The attributes of serde. Rustdoc writes them as in the source.
-fn serde(json: &Value) -> Vec<String> {
-    let texts = list(&json["attrs"]).iter().filter_map(|attribute| attribute["other"].as_str());
-    let of_serde = texts.filter_map(|text| text.strip_prefix("#[serde(")?.strip_suffix(")]"));
-    // Long attributes span lines.
-    of_serde.map(|text| text.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
 }
 
 fn associated(kind: &str) -> Kind {

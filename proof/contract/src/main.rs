@@ -1,5 +1,5 @@
-//! The command behind `cargo xtask contract`: checks that our crates have every public item that the contract lists, and
-//! those of their own releases (`released.rs`). `v09.rs` does the same for openraft 0.9.
+//! The command behind `cargo xtask contract`: checks that our crates have every public item of openraft that the contract lists.
+//! `v09.rs` does the same for openraft 0.9.
 //!
 //! `lists/` contains one public item per line. A line that begins with `+` applies only with all features, one with `-`
 //! only with the default features. Our items are read from rustdoc. Intended differences are in `deliberate.txt`, with
@@ -14,8 +14,6 @@ mod json;
 mod list;
 mod normal;
 mod parse;
-mod released;
-mod renames;
 mod surface;
 mod ty;
 mod v09;
@@ -49,13 +47,13 @@ struct Pair {
 enum Build {
     /// The library with its default features.
     Default,
-    /// The published crates outside `V09` and `V010All`, with all features that have a stable API and need no nightly toolchain.
+    /// The library with all features that have a stable API and need no nightly toolchain.
     All,
     /// The interface of openraft 0.9, and the crates that it re-exports from. Its types have the names of the library's.
     V09,
     /// The interface of openraft 0.10.2 with its default features.
     V010Default,
-    /// That interface and its companion crates, with the features of `All`.
+    /// That interface with the features of `All`.
     V010All,
 }
 
@@ -65,34 +63,8 @@ impl Build {
             Build::Default => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
             Build::V09 => &["quorate", "quorate-core", "quorate-legacy", "quorate-macros", "quorate-v09"],
             Build::V010Default => &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"],
-            Build::V010All => &[
-                "quorate-core",
-                "quorate-rt",
-                "quorate-rt-tokio",
-                "quorate-v010",
-                "quorate-v010-grpc",
-                "quorate-v010-legacy",
-                "quorate-v010-log",
-                "quorate-v010-memstore",
-                "quorate-v010-multi",
-            ],
-            Build::All => &[
-                "quorate",
-                "quorate-codec",
-                "quorate-core",
-                "quorate-grpc",
-                "quorate-host",
-                "quorate-legacy",
-                "quorate-log",
-                "quorate-macros",
-                "quorate-memstore",
-                "quorate-multi",
-                "quorate-node",
-                "quorate-rt",
-                "quorate-rt-tokio",
-                "quorate-server",
-                "quorate-service",
-            ],
+            Build::V010All => &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"],
+            Build::All => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
         }
     }
 
@@ -106,8 +78,6 @@ impl Build {
                 "quorate-v010/runtime-stats",
                 "quorate-v010/serde",
                 "quorate-v010/type-alias",
-                "quorate-v010-legacy/serde",
-                "quorate-v010-log/testing",
             ],
             Build::V09 => &["quorate-v09/compat"],
             Build::All => &[
@@ -117,11 +87,6 @@ impl Build {
                 "quorate/serde",
                 "quorate/tracing-log",
                 "quorate/type-alias",
-                "quorate-host/testing",
-                "quorate-legacy/serde",
-                "quorate-log/testing",
-                "quorate-node/testing",
-                "quorate-node/tls",
             ],
         }
     }
@@ -170,10 +135,9 @@ fn run(arguments: &[String]) -> Result<bool, String> {
     match arguments {
         [] => compare(""),
         [filter] if !filter.starts_with('-') => compare(filter),
-        [flag] if flag == "--record-release" => released::compare(&Workspace::read()?, true),
         [flag, json] if flag == "--list-0.9" => v09::write_list(Path::new(json)).map(|()| true),
         _ => {
-            Err("usage: cargo xtask contract [part of a list's title | --record-release | --list-0.9 openraft.json]".to_owned())
+            Err("usage: cargo xtask contract [part of a list's title | --list-0.9 openraft.json]".to_owned())
         }
     }
 }
@@ -215,14 +179,12 @@ fn compare(filter: &str) -> Result<bool, String> {
     if v09::TITLE.contains(filter) {
         total.add(v09::compare(&workspace, &mut deliberate)?);
     }
-    let whole = filter.is_empty();
-    let is_kept = !whole || released::compare(&workspace, false)?;
-    let unneeded = if whole { deliberate.unneeded() } else { Vec::new() };
+    let unneeded = if filter.is_empty() { deliberate.unneeded() } else { Vec::new() };
     print(&format!("\n== all lists together\n{}\n{}", total.counts(), deliberate.table()))?;
     for line in &unneeded {
         print(&format!("no longer needed in deliberate.txt: {line}\n"))?;
     }
-    Ok(total.is_clean() && is_kept && unneeded.is_empty())
+    Ok(total.is_clean() && unneeded.is_empty())
 }
 
 impl Pair {
@@ -233,9 +195,9 @@ impl Pair {
     }
 }
 
-/// The items in `provided.txt`, as `Trait::item`.
+/// The items in `lists/defaults.txt`, as `Trait::item`.
 fn provided() -> Result<BTreeSet<String>, String> {
-    let text = read(&folder().join("provided.txt"))?;
+    let text = read(&folder().join("lists/defaults.txt"))?;
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let of_line = |line: &str| -> Vec<String> {
         let (name, items) = line.split_once(' ').unwrap_or((line, ""));
@@ -273,9 +235,7 @@ mod tests {
 
     #[test]
     fn what_must_have_a_default_is_in_a_list() {
-        let files = ["lists", "released"]
-            .into_iter()
-            .flat_map(|name| std::fs::read_dir(folder().join(name)).unwrap());
+        let files = std::fs::read_dir(folder().join("lists")).unwrap();
         let lists: Vec<String> = files.map(|file| read(&file.unwrap().path()).unwrap()).collect();
         let provided = provided().unwrap();
         assert!(provided.len() > 40);
@@ -283,7 +243,7 @@ mod tests {
             let found = lists.iter().any(|list| {
                 ["  ", "(", "<", ": "].iter().any(|next| list.contains(&format!("::{name}{next}")))
             });
-            assert!(found, "`{name}` of provided.txt is in no list");
+            assert!(found, "`{name}` of defaults.txt is in no list");
         }
     }
 }

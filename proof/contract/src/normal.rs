@@ -34,8 +34,6 @@ pub(crate) struct Form {
     pub(crate) kind: Kind,
     /// See [`Item::closed`].
     pub(crate) closed: bool,
-    /// See [`Item::serde`].
-    pub(crate) serde: String,
 }
 
 /// Type aliases by name, each with its parameters and the type that it names.
@@ -149,7 +147,7 @@ pub(crate) fn forms(surface: &Surface, aliases: &Aliases) -> Forms {
         let mut scope = Scope::new(aliases);
         scope.number(&item.owner, "I");
         let text = scope.item(item);
-        let form = Form { text, kind: item.kind, closed: item.closed, serde: item.serde.join(", ") };
+        let form = Form { text, kind: item.kind, closed: item.closed };
         forms.entry(item.path.join("::")).or_insert(form);
     }
     for block in &surface.impls {
@@ -159,7 +157,7 @@ pub(crate) fn forms(surface: &Surface, aliases: &Aliases) -> Forms {
 }
 
 fn add(forms: &mut Forms, key: String, text: String, kind: Kind) {
-    forms.entry(key).or_insert(Form { text, kind, closed: false, serde: String::new() });
+    forms.entry(key).or_insert(Form { text, kind, closed: false });
 }
 
 fn block_scope<'a>(block: &Impl, aliases: &'a Aliases) -> (Scope<'a>, Ty, Option<Ty>) {

@@ -48,8 +48,6 @@ pub(crate) struct Item {
     pub(crate) ty: Option<Ty>,
     /// `const`, `async`, `unsafe`.
     pub(crate) words: Vec<&'static str>,
-    /// The attributes of serde, which decide how the item looks in JSON. Lists do not show them.
-    pub(crate) serde: Vec<String>,
     /// Whether this is an item of a trait.
     pub(crate) in_trait: bool,
     /// Whether the item breaks code that does not know it: a variant, a field, or a trait item without a default. Lists
@@ -78,7 +76,6 @@ impl Item {
             inputs: Vec::new(),
             ty: None,
             words: Vec::new(),
-            serde: Vec::new(),
             in_trait: false,
             closed: false,
         }

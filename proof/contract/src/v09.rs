@@ -1,6 +1,7 @@
 //! Compares `quorate-v09` with the public items of openraft 0.9.
 //!
-//! The list has the form of those in `released/`. To make it again, run rustdoc in a project that depends on the package, with
+//! Each line of the list has the key of an item, two spaces, and its normal form. To make the list again,
+//! run rustdoc in a project that depends on the package, with
 //! the features `serde` and `compat`, and pass its output to `cargo xtask contract --list-0.9 target/doc/openraft.json`:
 //!
 //! ```text
@@ -10,13 +11,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use crate::Build;
 use crate::cargo::Workspace;
 use crate::compare::Comparison;
 use crate::deliberate::Deliberate;
 use crate::json::Family;
-use crate::normal::{self, Forms};
+use crate::normal::{self, Form, Forms};
 use crate::surface::{Kind, Surface};
-use crate::{Build, released};
 
 pub(crate) const TITLE: &str = "openraft 0.9";
 
@@ -42,7 +43,7 @@ pub(crate) fn compare(workspace: &Workspace, deliberate: &mut Deliberate) -> Res
     if let Some(missing) = FEATURES.split_whitespace().find(|name| !features.contains_key(*name)) {
         return Err(format!("`quorate-v09` lacks the feature `{missing}`"));
     }
-    let list = released::read(&crate::read(&list())?);
+    let list = read(&crate::read(&list())?);
     let mut comparison = Comparison::of(&list, &ours, &BTreeSet::new(), deliberate);
     comparison.lines = list.len();
     crate::print(&format!("\n== {TITLE}: quorate-v09\n{}", comparison.report(&Comparison::default())))?;
@@ -53,13 +54,32 @@ pub(crate) fn compare(workspace: &Workspace, deliberate: &mut Deliberate) -> Res
 pub(crate) fn write_list(json: &Path) -> Result<(), String> {
     let mut family = Family::default();
     family.add(json)?;
-    let lines = released::lines(&forms(&family.surface("openraft", ROOT)?));
+    let lines = lines(&forms(&family.surface("openraft", ROOT)?));
     std::fs::write(list(), HEAD.to_owned() + &lines)
         .map_err(|error| format!("cannot write the list: {error}"))
 }
 
 fn list() -> PathBuf {
     crate::folder().join("lists/openraft-0.9.txt")
+}
+
+fn read(list: &str) -> Forms {
+    let lines = list.lines().filter(|line| !line.starts_with('#'));
+    lines
+        .map(|line| line.split_once("  ").unwrap_or((line, "")))
+        .map(|(key, text)| (key.to_owned(), form(text)))
+        .collect()
+}
+
+/// An item with this text, which begins with the keyword of its kind.
+fn form(text: &str) -> Form {
+    let mut words = text.split(|char: char| !char.is_alphanumeric());
+    let kind = words.find(|word| !matches!(*word, "const" | "unsafe")).and_then(Kind::of);
+    Form { text: text.to_owned(), kind: kind.unwrap_or(Kind::Constant), closed: false }
+}
+
+fn lines(items: &Forms) -> String {
+    items.iter().map(|(key, form)| format!("{key}  {}", form.text).trim_end().to_owned() + "\n").collect()
 }
 
 /// The normal forms. That of a trait's method shows whether it has a default.
@@ -84,4 +104,24 @@ fn forms(surface: &Surface) -> Forms {
 fn type_of(key: &str) -> &str {
     let ty = key.rsplit(" for ").next().unwrap_or(key);
     ty.split(['<', ':']).find(|part| part.starts_with(char::is_uppercase)).unwrap_or(ty)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_read_as_it_was_written() {
+        let items = [
+            ("a::E::One", "variant", Kind::Variant),
+            ("a::MAX", "const = usize", Kind::Constant),
+            ("a::S::x", "field = u64", Kind::Field),
+            ("a::f", "const fn<1>(T0) -> (u64,  u64)", Kind::Function),
+            ("impl std::clone::Clone for S", "", Kind::Constant),
+        ];
+        let forms: Forms = items.iter().map(|(key, text, _)| ((*key).to_owned(), form(text))).collect();
+        let read = read(&(HEAD.to_owned() + &lines(&forms)));
+        assert_eq!(read, forms);
+        assert!(items.iter().all(|(key, _, kind)| read[*key].kind == *kind), "{read:?}");
+    }
 }

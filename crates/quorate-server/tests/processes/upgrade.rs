@@ -330,7 +330,7 @@ const GOLDEN: [Golden; 3] = [
 /// Before node 1 joined, failing conditional writes with the word `stale` filled the log of node 2 until it reused the file of a purged
 /// segment. The golden file keeps 8 KiB of the stale records after the end of the log. This release also wrote a dump.
 ///
-/// The server stores its commands by position. `proof/quorate-promise/tests/v0_1_4` has data with values by name.
+/// The server stores its commands by position. `quorate-node` has golden data with values by name.
 const GOLDEN_0_1_4: Golden = Golden {
     release: "0.1.4",
     has_keys_and_shares: true,

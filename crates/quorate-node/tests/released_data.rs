@@ -1,8 +1,7 @@
 //! An application whose commands, responses and state are stored by name, and the data that release 0.1.4 wrote for it.
 //!
-//! `data` has the directory and a backup of a single node, and of a fleet with its groups in memory. In both directories, order 1 and its
-//! response are in a snapshot, and order 2 is only in the log. The backups have order 1. This program wrote the data to the folder in
-//! `QUORATE_0_1_4_DATA`. The zeroes at the end of each log are left out.
+//! `golden/data-0.1.4` has the directory and a backup of a single node, and of a fleet with its groups in memory. In both directories, order 1
+//! and its response are in a snapshot, and order 2 is only in the log. The backups have order 1. The zeroes at the end of each log are left out.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +15,7 @@ use quorate_node::{Builder, Node, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/v0_1_4/data");
+const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/data-0.1.4");
 const GROUP: u64 = 7;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Offset of the file size in the header of a log segment.
@@ -102,28 +101,6 @@ fn builder(dir: &Path, name: &str) -> Builder {
     Node::builder(1, dir.join(name), "127.0.0.1:0").request_timeout(TIMEOUT)
 }
 
-async fn write_data(dir: &Path) -> Result<()> {
-    let node = builder(dir, "node").snapshot_keep(0).bootstrap().start(Shop::default()).await?;
-    node.propose_for_client(request(1), place(1)).await?;
-    node.snapshot().await?;
-    node.backup_to(dir.join("node.backup")).await?;
-    node.propose_for_client(request(2), place(2)).await?;
-    node.abort().await;
-
-    let builder = builder(dir, "fleet").snapshot_every(10).snapshot_keep(0).bootstrap();
-    let fleet = Fleet::start(builder, |_group| Shop::default()).await?;
-    let group = fleet.create(GROUP, Placement::voters([1])).await?;
-    group.propose_for_client(request(1), place(1)).await?;
-    while group.status().await?.snapshot_bytes == 0 {
-        group.propose(Command::Nothing).await?;
-    }
-    fleet.backup_to(dir.join("fleet.backup")).await?;
-    group.propose_for_client(request(2), place(2)).await?;
-    fleet.node().snapshot().await?;
-    fleet.abort().await;
-    Ok(())
-}
-
 /// Copies a folder, and appends the zeroes that its log segments leave out.
 fn copy_data(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
@@ -168,9 +145,6 @@ fn the_data_has_values_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_is_read() -> Result<()> {
-    if let Ok(folder) = std::env::var("QUORATE_0_1_4_DATA") {
-        return write_data(Path::new(&folder)).await;
-    }
     let dir = tempfile::tempdir()?;
     copy_data(Path::new(DATA), dir.path())?;
     // The second start reads what the first one has changed.

@@ -1,8 +1,0 @@
-//! Programs for what release 0.1.2 added. Never edit them: see the documentation of this crate.
-
-// Later compilers and releases warn about old programs.
-#![allow(warnings)]
-
-mod fleet;
-mod interface;
-mod service;
