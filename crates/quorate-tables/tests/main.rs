@@ -5,4 +5,5 @@ mod clusters;
 mod keys;
 mod mail;
 mod one_table;
+mod released_data;
 mod types;

@@ -62,6 +62,9 @@ const GOLDEN_0_1_3: Golden = Golden { release: "0.1.3", middle: 21, last: 17 };
 /// segment. The golden files keep 8 KiB of the stale records after the end of each log. The journals of fjall lack their final zeroes.
 const GOLDEN_0_1_4: Golden = Golden { release: "0.1.4", middle: 20, last: 15 };
 
+/// As for 0.1.2, at cluster version 5 and with the ranges in tables. The golden data of `quorate-tables` has a fleet with idempotency keys.
+const GOLDEN_0_1_5: Golden = Golden { release: "0.1.5", middle: 5, last: 2 };
+
 /// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
 #[tokio::test]
 async fn a_cluster_is_upgraded_node_by_node() {
@@ -174,6 +177,12 @@ async fn the_data_and_the_backup_of_0_1_4_are_read() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_data_and_the_backup_of_0_1_5_are_read() {
+    read_data(&GOLDEN_0_1_5).await;
+    read_backup(&GOLDEN_0_1_5).await;
 }
 
 #[test]

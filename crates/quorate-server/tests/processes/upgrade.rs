@@ -311,7 +311,7 @@ struct Golden {
     parts: [(&'static str, u64); 2],
 }
 
-const GOLDEN: [Golden; 3] = [
+const GOLDEN: [Golden; 4] = [
     Golden {
         release: "0.1.2",
         has_keys_and_shares: false,
@@ -325,6 +325,7 @@ const GOLDEN: [Golden; 3] = [
         parts: [("early", 6), ("late", 17)],
     },
     GOLDEN_0_1_4,
+    GOLDEN_0_1_5,
 ];
 
 /// Before node 1 joined, failing conditional writes with the word `stale` filled the log of node 2 until it reused the file of a purged
@@ -336,6 +337,14 @@ const GOLDEN_0_1_4: Golden = Golden {
     has_keys_and_shares: true,
     cluster_version: 4,
     parts: [("early", 224), ("late", 235)],
+};
+
+/// This release also wrote a dump, and the clusters with a quorum rule in the folders `rule-*`.
+const GOLDEN_0_1_5: Golden = Golden {
+    release: "0.1.5",
+    has_keys_and_shares: true,
+    cluster_version: 5,
+    parts: [("early", 7), ("late", 18)],
 };
 
 impl Golden {
@@ -422,15 +431,51 @@ fn assert_is_reused(segment: &[u8]) {
 }
 
 #[tokio::test]
-async fn the_dump_of_0_1_4_is_read() {
-    let [backup, dump] = ["backup", "dump"].map(|name| GOLDEN_0_1_4.path(name).to_str().unwrap().to_owned());
-    assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, fs::read(&dump).unwrap());
-    let cluster = Cluster::of(1).await;
-    cluster.servers[0].ok(&["load", &dump]).await;
-    assert_eq!(
-        cluster.servers[0].ok(&["range"]).await,
-        "early/b\t4\nearly/once\t5\nlate/b\t4\nlate/once\t5\n"
-    );
+async fn the_dumps_of_0_1_4_and_later_are_read() {
+    for golden in [GOLDEN_0_1_4, GOLDEN_0_1_5] {
+        let [backup, dump] = ["backup", "dump"].map(|name| golden.path(name).to_str().unwrap().to_owned());
+        assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, fs::read(&dump).unwrap());
+        let cluster = Cluster::of(1).await;
+        cluster.servers[0].ok(&["load", &dump]).await;
+        assert_eq!(
+            cluster.servers[0].ok(&["range"]).await,
+            "early/b\t4\nearly/once\t5\nlate/b\t4\nlate/once\t5\n"
+        );
+    }
+}
+
+/// Three of four voters of a cluster that was killed, before and after the snapshots of nodes 1 and 2. Node 1 has its state in memory,
+/// node 2 on disk, and node 3 is log-only. Nodes 3 and 4 share a zone. So nodes 1 and 2 are a quorum by the rule, but no majority.
+#[tokio::test]
+async fn the_quorum_rule_of_0_1_5_still_decides() {
+    for folder in ["rule-in-log", "rule-in-snapshot"] {
+        println!("{folder}");
+        let dir = tempfile::tempdir().unwrap();
+        let mut servers = [1, 2, 3].map(|id| Server::new(id, dir.path().join(id.to_string())));
+        let members = servers.each_ref().map(|server| server.peer_addr.clone()).join(",");
+        for server in &mut servers {
+            copy_golden(&GOLDEN_0_1_5.path(&format!("{folder}/node-{}", server.id)), &server.data);
+            server.flags = vec!["--join".to_owned(), members.clone()];
+        }
+
+        servers[..2].iter_mut().for_each(Server::start);
+        // The leader applies the rule, so each kind of state has to lead once.
+        for server in &servers[..2] {
+            assert_eq!(server.ok(&["get", "key"]).await, "value");
+            server.ok(&["transfer-leader", &server.id.to_string()]).await;
+            server.ok(&["put", "leader", &server.id.to_string()]).await;
+
+            let quorum: QuorumStatus =
+                serde_json::from_str(&server.ok(&["member", "rule", "--json"]).await).unwrap();
+            let attributes = quorum.attributes.values().map(|of| (of.zone.as_str(), of.log_only));
+            assert_eq!(Vec::from_iter(attributes), [("a", false), ("b", false), ("c", true), ("c", false)]);
+            assert_eq!(quorum.rule.to_string(), "zones=a,b,c");
+        }
+
+        let last_log = servers[1].status().await.node.last_log;
+        servers[2].start();
+        until("node 3 has the log", async || servers[2].status().await.node.last_log >= last_log).await;
+    }
 }
 
 /// Node 1 has its state on disk, and node 2 in memory.
