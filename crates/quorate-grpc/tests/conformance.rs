@@ -14,8 +14,7 @@ use quorate::network::{
     NetAppend, NetSnapshot, NetStreamAppend, NetVote, RPCOption, RaftNetworkV2, stream_append_sequential,
 };
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use quorate::testing::network::{NetworkBuilder, Suite};
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
@@ -198,10 +197,10 @@ impl RaftNetworkV2<Types> for BrokenNetwork {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let answer = NetAppend::append_entries(&mut self.network, rpc, option).await?;
         match answer {
-            AppendEntriesResponse::HigherVote(_) if self.wrong == Wrong::FailsAtHigherVotes => {
+            Err(AppendError::HigherVote(_)) if self.wrong == Wrong::FailsAtHigherVotes => {
                 Err(Unreachable::from_string("the peer does not want us").into())
             }
             answer => Ok(answer),
@@ -212,10 +211,7 @@ impl RaftNetworkV2<Types> for BrokenNetwork {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {

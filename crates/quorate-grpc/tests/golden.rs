@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    TransferLeaderError, TransferLeaderRequest, VoteResponse,
 };
-use quorate::type_config::alias::SnapshotMetaOf;
+use quorate::type_config::alias::{SnapshotMetaOf, VoteOf};
 use quorate::{Entry, EntryPayload, Membership, StoredMembership, Vote};
 use quorate_grpc::testing::{self, Hello, HelloReply, SnapshotAnswer, SnapshotPart};
 use quorate_grpc::{CallRefusal, HandshakeError, NodeTag, PeerIdentity, TransportError, VersionRange};
@@ -64,8 +64,8 @@ fn membership() -> Membership<u64, TestNode> {
 
 fn votes() -> Vec<Message> {
     let last = Some(log_id(700));
-    let request =
-        VoteRequest::<Types> { vote: Vote::new(4, 2), last_log_id: last, leadership_transfer: true };
+    // The body of a request that is part of a transfer. `raft_messages.rs` compares its own bytes with this file too.
+    let request: (VoteOf<Types>, _, _) = (Vote::new(4, 2), last, true);
     let changed = TransferLeaderError::<Types>::VoteChanged { expected: vote(), actual: Vote::new(4, 2) };
     let behind = TransferLeaderError::<Types>::LogNotFlushed { expected: last, actual: None };
     vec![

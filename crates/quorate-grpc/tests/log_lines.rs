@@ -69,7 +69,7 @@ async fn a_peer_that_goes_and_comes_is_one_line_each() {
     while network.vote(ask(), ttl()).await.is_err() {
         tokio::task::yield_now().await;
     }
-    network.append_entries(append(1, 1, 10), ttl()).await.unwrap();
+    network.append_entries(append(1, 1, 10), ttl()).await.unwrap().unwrap();
     let up = lines.take();
     assert_eq!(up.len(), 1, "{up:?}");
     let release = env!("CARGO_PKG_VERSION");

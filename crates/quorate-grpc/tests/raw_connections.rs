@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use quorate::errors::RPCError;
-use quorate::raft::StreamAppendError;
 use quorate_grpc::{HandshakeError, TransportOptions, VersionRange};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -90,10 +89,7 @@ async fn a_conflict_is_the_last_response() {
     appends.send(1);
     appends.send(1);
     let answers: Vec<_> = appends.answers.map(Result::unwrap).collect().await;
-    assert_eq!(
-        (answers, raw_switches(&near)),
-        (vec![Err(StreamAppendError::Conflict(log_id(BUSY as u64)))], 1)
-    );
+    assert_eq!((answers, raw_switches(&near)), (vec![Err(conflict(log_id(BUSY as u64)))], 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt, stream};
 use quorate::errors::RPCError;
 use quorate::network::RPCOption;
-use quorate::raft::{AppendEntriesResponse, StreamAppendError, TransferLeaderRequest, VoteRequest};
+use quorate::raft::{TransferLeaderRequest, VoteRequest};
 use quorate::{RaftNetworkV2, Vote};
 use quorate_grpc::{CallError, CallRefusal, HandshakeError, TransportError, TransportOptions};
 use tokio::net::TcpListener;
@@ -31,7 +31,7 @@ async fn single_requests_get_their_answers() {
     assert!(granted.vote_granted && granted.last_log_id == Some(log_id(7)));
     assert!(!network.pre_vote(ask(), ttl()).await.unwrap().vote_granted);
     let beaten = network.append_entries(heartbeat(), ttl()).await.unwrap();
-    assert_eq!(beaten, AppendEntriesResponse::Success);
+    assert_eq!(beaten, Ok(heartbeat().last_log_id()));
     let transfer = TransferLeaderRequest::new(vote(), 2, None);
     let stopped = network.transfer_leader(transfer, ttl()).await.unwrap_err();
     assert!(matches!(&stopped, RPCError::Unreachable(_)), "{stopped:?}");
@@ -138,7 +138,7 @@ async fn a_conflict_ends_the_stream() {
     let input = stream::iter((1..=3).map(|index| append(index, index, 10))).chain(stream::pending());
     let mut answers = network.stream_append(input, ttl()).await.unwrap();
     assert_eq!(answers.next().await.unwrap().unwrap(), Ok(Some(log_id(1))));
-    assert_eq!(answers.next().await.unwrap().unwrap(), Err(StreamAppendError::Conflict(log_id(1))));
+    assert_eq!(answers.next().await.unwrap().unwrap(), Err(conflict(log_id(1))));
     assert!(answers.next().await.is_none());
 }
 
@@ -157,7 +157,7 @@ async fn a_batch_larger_than_a_message_goes_in_parts_and_is_one_answer() {
     }
     // A single request sends what fits, and its response says how far that is.
     let taken = network.append_entries(append(1, 7, size), ttl()).await.unwrap();
-    assert_eq!(taken, AppendEntriesResponse::PartialSuccess(Some(log_id(3))));
+    assert_eq!(taken, Ok(Some(log_id(3))));
 }
 
 #[tokio::test]
@@ -166,7 +166,7 @@ async fn the_smaller_limit_of_the_two_ends_counts() {
     let (a, b) = (Node::start(1, options()).await, Node::start(2, small).await);
     let mut network = a.network_to(&b).await;
     let taken = network.append_entries(append(1, 4, 20 * 1024), ttl()).await.unwrap();
-    assert_eq!(taken, AppendEntriesResponse::PartialSuccess(Some(log_id(3))));
+    assert_eq!(taken, Ok(Some(log_id(3))));
 }
 
 #[tokio::test]

@@ -354,7 +354,7 @@ async fn a_heartbeat_and_a_vote_pass_a_transfer_that_stands_still() {
     }
     let mut other = a.heartbeats_to(&b).await;
     let beaten = other.append_entries(heartbeat(), RPCOption::new(WAIT_MAX)).await.unwrap();
-    assert!(beaten.is_success());
+    assert!(beaten.is_ok());
     b.raft.installs.add_permits(1);
     sending.await.unwrap();
 }

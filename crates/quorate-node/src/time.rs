@@ -341,7 +341,7 @@ impl ClusterTime {
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
-        self.local.raft().server_metrics().borrow_watched().membership_config.clone()
+        self.local.raft().role_metrics().borrow_watched().membership_config.clone()
     }
 
     /// The term in which this node leads.

@@ -94,17 +94,12 @@ where
         Self { inner, next: None }
     }
 
-    /// Waits for the next item, without removing it. Returns `None` at the end of the queue. This is `peek` in openraft 0.10.2.
+    /// Waits for the next item, without removing it. Returns `None` at the end of the queue.
     ///
     /// If the future is dropped before it completes, no item is lost.
-    pub async fn wait_and_peek(&mut self) -> Option<&T> {
+    pub async fn peek(&mut self) -> Option<&T> {
         self.next = self.recv().await;
         self.next.as_ref()
-    }
-
-    /// The same as [`try_peek`](Self::try_peek).
-    pub fn peek(&mut self) -> Result<&T, TryRecvError> {
-        self.try_peek()
     }
 
     /// The next item, without waiting and without removing it.

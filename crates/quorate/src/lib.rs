@@ -20,7 +20,6 @@ pub mod docs;
 mod engine;
 pub mod errors;
 mod initial_state;
-mod interface;
 pub mod metrics;
 pub mod network;
 pub mod raft;
@@ -43,8 +42,7 @@ pub mod error {
 pub extern crate quorate_macros as macros;
 pub extern crate quorate_rt as rt;
 
-pub use anyerror;
-pub use anyerror::AnyError;
+pub use anyerror::{self, AnyError};
 #[deprecated(note = "use `macros`")]
 pub use quorate_macros as openraft_macros;
 pub use quorate_macros::add_async_trait;
@@ -77,8 +75,7 @@ pub use crate::entry::{Entry, EntryPayload};
 pub use crate::errors::StorageIOError;
 pub use crate::errors::{ErrorSubject, ErrorVerb, StorageError, ToStorageResult};
 pub use crate::log_id::{LogId, LogIdOptionExt, LogIndexOptionExt};
-pub use crate::membership::ChangeMembers;
-pub use crate::membership::{Membership, MembershipState, StoredMembership};
+pub use crate::membership::{ChangeMembers, Membership, MembershipState, StoredMembership};
 pub use crate::metrics::RaftMetrics;
 pub use crate::network::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 pub use crate::raft::{Raft, WatchChangeHandle};

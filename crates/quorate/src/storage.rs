@@ -266,6 +266,9 @@ pub trait RaftLogStorage<C: RaftTypeConfig>: OptionalSend + OptionalSync + 'stat
     ///
     /// The entries must be readable when this returns. Call `callback` when they are durable: before or after this
     /// returns, from any thread. A callback also confirms all earlier appends. Dropping it without a call is an error.
+    ///
+    /// Whether and how an entry is stored must not depend on what the state machine has applied. A follower often receives an entry
+    /// before it learns that the previous one is committed.
     fn append<I>(
         &mut self,
         entries: I,

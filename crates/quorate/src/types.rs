@@ -23,8 +23,7 @@ pub mod vote;
 
 /// Rules for the quorums of a configuration, other than a majority of its voters.
 ///
-/// In `quorate-v010`, an application defines its own type of membership instead. There, only `Rule::Majority` is of use, for
-/// [`Raft::voters_behind`](crate::Raft::voters_behind).
+/// The default [`Membership`](crate::Membership) follows them. Set one with [`with_rule`](crate::raft::ChangeMembershipRequest::with_rule).
 pub mod rule {
     pub use quorate_core::rule::{GROUPS_MAX, Group, InvalidRule, Rule, Thresholds};
 }

@@ -45,7 +45,8 @@ trait Mode:
         Node = BasicNode,
         Term = u64,
         Vote = quorate::Vote<<Self as RaftTypeConfig>::LeaderId>,
-        Entry = Entry<CommittedLeaderIdOf<Self>, EntryPayload<Request, u64, BasicNode>>,
+        Membership = Membership<u64, BasicNode>,
+        Entry = Entry<CommittedLeaderIdOf<Self>, EntryPayload<Request, Membership<u64, BasicNode>>>,
     >
 {
 }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use quorate::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use quorate::network::RPCOption;
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -97,7 +97,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         Ok(self.peer()?.append_entries(rpc).await.map_err(down)?)
     }
 

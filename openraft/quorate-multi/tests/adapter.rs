@@ -8,8 +8,7 @@ use openraft::RaftNetworkV2;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft_memstore::TypeConfig;
@@ -33,7 +32,7 @@ async fn an_adapter_is_tied_to_a_node_and_a_group() {
             group_id: Group,
             _rpc: AppendEntriesRequest<TypeConfig>,
             _option: RPCOption,
-        ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
             Err(Unreachable::from_string(format!("{group_id} of {target}")).into())
         }
 

@@ -6,7 +6,7 @@ pub(crate) mod network;
 mod runtime;
 pub(crate) mod storage;
 pub(crate) mod types;
-mod values;
+pub(crate) mod values;
 pub(crate) mod watches;
 
 /// The engine of a node.

@@ -127,7 +127,7 @@ impl Config {
             purge_batch_size: self.purge_batch_size,
             enable_tick: self.enable_tick,
             enable_heartbeat: self.enable_heartbeat,
-            enable_elect: self.enable_elect,
+            enable_elect: self.enable_elect && self.enable_tick,
             // The network has no call for pre-votes.
             enable_pre_vote: Some(false),
             removed_leader_step_down: quorate::StepDownPolicy::After(0),
@@ -138,7 +138,8 @@ impl Config {
 }
 
 fn parse_policy(text: &str) -> Result<SnapshotPolicy, ConfigError> {
-    let config = quorate::Config::build(&["", "--snapshot-policy", text]);
+    // Not validated, because 0.9 accepts `since_last:0`.
+    let config = quorate::Config::try_parse_from(["", "--snapshot-policy", text]);
     config.map(|config| config.snapshot_policy).map_err(|_| ConfigError::InvalidSnapshotPolicy {
         invalid: text.to_owned(),
         syntax: "never|since_last:<num>".to_owned(),

@@ -21,12 +21,14 @@ use crate::bridge::boxed::{Boxed, Noted};
 use crate::bridge::network::Factory;
 use crate::bridge::storage::{Log, Machine};
 use crate::bridge::types::{Callback, Command, Types};
+use crate::bridge::values::append_response;
 use crate::bridge::watches::Watches;
 use crate::bridge::{Convert as _, Engine};
 use crate::chunks::Streaming;
 use crate::error::{CheckIsLeaderError, ClientWriteError, Fatal, Infallible, InitializeError, RaftError};
 use crate::membership::IntoNodes;
 use crate::metrics::{RaftDataMetrics, RaftServerMetrics, Wait};
+use crate::raft::operate::ElectionSwitches;
 use crate::raft::responder::{OneshotResponder, Responder};
 use crate::storage::{RaftLogStorage, RaftStateMachine};
 use crate::type_config::InstantOf;
@@ -67,6 +69,7 @@ struct Inner<C: RaftTypeConfig> {
     config: Arc<Config>,
     noted: Arc<Noted<C>>,
     watches: Watches<C>,
+    election_switches: quorate::rt::nonpoison::Mutex<ElectionSwitches>,
     /// Orders the membership changes of a sole voter. The lock is fair.
     change_turn: Mutex<()>,
     /// The snapshot whose chunks are arriving.
@@ -96,17 +99,21 @@ impl<C: RaftTypeConfig> Raft<C> {
         let network = Factory::<C, N>::new(id.clone(), network);
         let engine =
             Engine::<C>::build(id, Arc::new(config.of_engine()), network, Log(log_store), machine).await;
-        let engine = engine.map_err(|fatal| fatal.convert())?;
+        // The only other error is about the sizes of channels, which an application of 0.9 cannot set.
+        let engine = engine
+            .map_err(|error| error.into_fatal().unwrap_or(quorate::errors::Fatal::Stopped).convert())?;
         // An application that turns heartbeats off could otherwise write only just after an election.
         engine.runtime_config().write_without_lease(true);
         engine.runtime_config().heartbeats_wait_for_reads(true);
         engine.run();
         let watches = Watches::start(&engine, noted.clone());
+        let switches = ElectionSwitches { tick: config.enable_tick, elect: config.enable_elect };
         let inner = Inner {
             engine,
             config,
             noted,
             watches,
+            election_switches: quorate::rt::nonpoison::Mutex::new(switches),
             change_turn: Mutex::default(),
             streaming: Mutex::default(),
         };
@@ -213,7 +220,8 @@ impl<C: RaftTypeConfig> Raft<C> {
         &self,
         rpc: AppendEntriesRequest<C>,
     ) -> Result<AppendEntriesResponse<C::NodeId>, RaftError<C::NodeId>> {
-        self.published(self.inner.engine.append_entries(rpc.convert()).await.convert())
+        let result = self.inner.engine.append_entries(rpc.convert()).await;
+        self.published(result.map(append_response).map_err(|error| error.convert()))
     }
 
     /// Handles a candidate's vote request.
@@ -351,7 +359,10 @@ impl<C: RaftTypeConfig<Responder = OneshotResponder<C>>> Raft<C> {
         retain: bool,
     ) -> Written<C> {
         let change: quorate::ChangeMembers<_, _> = members.into().convert();
-        self.published(self.in_turn(self.inner.engine.change_membership(change, retain)).await.convert())
+        // Applications of 0.9 count on two entries for each change of the voters.
+        let request = quorate::raft::ChangeMembershipRequest::new(change, retain).through_joint();
+        let changed = self.in_turn(self.inner.engine.change_membership_with_payload(request)).await;
+        self.published(changed.map(|outcome| outcome.uniform).convert())
     }
 
     /// Adds a learner. With `blocking`, waits until it lags by [`Config::replication_lag_threshold`] entries at most.

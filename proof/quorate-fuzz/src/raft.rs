@@ -9,8 +9,8 @@ use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{Fatal, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use quorate::network::RPCOption;
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use quorate::storage::{Snapshot, SnapshotMeta};
 use quorate::type_config::alias::{EntryOf, LogIdOf, SnapshotOf, VoteOf};
@@ -86,7 +86,7 @@ async fn step(raft: &Node, input: &mut Input<'_>) {
             let request = VoteRequest {
                 vote: vote(input),
                 last_log_id: maybe_id(input),
-                leadership_transfer: input.flag(),
+                leadership_transfer_from: input.flag().then(|| vote(input)),
             };
             Box::pin(async move { drop(raft.vote(request).await) })
         }
@@ -235,13 +235,17 @@ impl RaftNetworkV2<TypeConfig> for Liars {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.say(|input| match input.below(6) {
-            0 | 1 => AppendEntriesResponse::Success,
-            2 => AppendEntriesResponse::PartialSuccess(maybe_id(input)),
-            3 => AppendEntriesResponse::PartialSuccess(rpc.prev_log_id),
-            4 => AppendEntriesResponse::Conflict,
-            _ => AppendEntriesResponse::HigherVote(vote(input)),
+            0 | 1 => Ok(rpc.last_log_id()),
+            2 => Ok(maybe_id(input)),
+            3 => Ok(rpc.prev_log_id),
+            4 => {
+                let Some(log_id) = rpc.prev_log_id else { return Ok(None) };
+                let hinted = (0..input.below(4)).filter_map(|_| maybe_id(input)).collect();
+                Err(AppendError::Conflict { log_id, hint: Some(ConflictHint::new(hinted)) })
+            }
+            _ => Err(AppendError::HigherVote(vote(input))),
         })
     }
 

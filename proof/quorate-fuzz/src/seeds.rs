@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    TransferLeaderRequest, VoteResponse,
 };
 use quorate::storage::SnapshotMeta;
 use quorate::{EntryPayload, LogId, Membership, StoredMembership};
@@ -109,7 +109,7 @@ fn appends() -> Vec<Vec<u8>> {
 fn messages() -> Vec<Vec<u8>> {
     let value = |kind, value: Bytes| tagged(kind, value);
     let last = Some(log_id(2, 3, 700));
-    let ask = VoteRequest::<Types> { vote: vote(4, 2), last_log_id: last, leadership_transfer: true };
+    let ask = (vote(4, 2), last, true);
     let refusal = TransferLeaderError::<Types>::LogNotFlushed { expected: last, actual: None };
     let parted: quorate::raft::StreamAppendResult<Types> = Err(StreamAppendError::Conflict(log_id(1, 1, 5)));
     let refused = TransportError::Handshake(HandshakeError::NoCluster { node_id: "7".into() });
@@ -129,7 +129,7 @@ fn messages() -> Vec<Vec<u8>> {
     ]
 }
 
-fn meta() -> SnapshotMeta<LeaderId, u64, quorate::BasicNode> {
+fn meta() -> SnapshotMeta<LeaderId, quorate::Membership<u64, quorate::BasicNode>> {
     let held = StoredMembership::new(Some(log_id(1, 1, 3)), members(&[&[1, 2, 3]], &[4]));
     SnapshotMeta { last_log_id: Some(log_id(2, 3, 700)), last_membership: held }
 }
@@ -280,7 +280,7 @@ pub fn node_entry(index: u64) -> Vec<u8> {
         4 => Command::GrantLease { ttl_ms: 9, prefix: "b/".to_owned() },
         _ => put("c", ""),
     };
-    let payload: EntryPayload<Envelope, u64, Member> = if index == 0 {
+    let payload: EntryPayload<Envelope, quorate::Membership<u64, Member>> = if index == 0 {
         let nodes = (1..=3).map(|id| (id, member(id))).collect::<std::collections::BTreeMap<_, _>>();
         EntryPayload::Membership(Membership::from(nodes))
     } else {

@@ -9,8 +9,9 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::raft::{
     AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    TransferLeaderResponse, VoteResponse,
 };
+use quorate::type_config::alias::{LogIdOf, VoteOf};
 use quorate_grpc::testing::{self, HandshakeAcceptor, SnapshotPart};
 use quorate_grpc::{Connection, Identity, MESSAGE_SIZE_MAX, NodeTag, PeerStatus, Roster};
 use serde::Serialize;
@@ -52,7 +53,7 @@ pub fn frames(data: &[u8]) {
 pub fn message(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 8 {
-        0 => value::<VoteRequest<Types>>(bytes),
+        0 => value::<(VoteOf<Types>, Option<LogIdOf<Types>>, bool)>(bytes),
         1 => value::<VoteResponse<Types>>(bytes),
         2 => value::<AppendEntriesResponse<Types>>(bytes),
         3 => value::<StreamAppendResult<Types>>(bytes),

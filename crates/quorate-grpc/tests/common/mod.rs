@@ -16,8 +16,8 @@ use quorate::errors::{Fatal, RPCError};
 use quorate::impls::leader_id_adv::LeaderId;
 use quorate::network::RPCOption;
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate::type_config::alias::{LogIdOf, SnapshotOf, VoteOf};
 use quorate::{Entry, EntryPayload, LogId, RaftNetworkFactory, RaftNetworkV2, Vote, declare_raft_types};
@@ -107,7 +107,7 @@ pub struct FakeRaft {
 }
 
 impl FakeRaft {
-    fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Seen>) {
+    pub fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Seen>) {
         let (seen, receiver) = mpsc::unbounded_channel();
         let raft = Self {
             seen,
@@ -142,16 +142,16 @@ impl PeerService<Types> for FakeRaft {
     async fn append_entries(
         &self,
         rpc: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<Types>, Fatal<Types>> {
+    ) -> Result<AppendResult<Types>, Fatal<Types>> {
         let _ = self.seen.send((rpc.prev_log_id.map(|id| id.index), rpc.entries.len()));
         self.maybe_hang().await;
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(rpc.last_log_id()))
     }
 
     fn stream_append<S>(
         &self,
         input: S,
-    ) -> impl Stream<Item = Result<StreamAppendResult<Types>, Fatal<Types>>> + Send + 'static
+    ) -> impl Stream<Item = Result<AppendResult<Types>, Fatal<Types>>> + Send + 'static
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
     {
@@ -173,14 +173,16 @@ impl PeerService<Types> for FakeRaft {
             async move {
                 answers.acquire().await.unwrap().forget();
                 match rpc.prev_log_id {
-                    Some(prev) if Some(prev.index) == conflict_at => {
-                        Ok(Err(StreamAppendError::Conflict(prev)))
-                    }
+                    Some(prev) if Some(prev.index) == conflict_at => Ok(Err(conflict(prev))),
                     _ => Ok(Ok(last)),
                 }
             }
         });
         answered.buffered(64)
+    }
+
+    async fn current_vote(&self) -> Option<VoteOf<Types>> {
+        Some(vote())
     }
 
     async fn vote(&self, rpc: VoteRequest<Types>) -> Result<VoteResponse<Types>, Fatal<Types>> {
@@ -656,7 +658,7 @@ impl Node {
 /// An append stream whose requests the test sends one by one.
 pub struct Appends<'a> {
     requests: mpsc::UnboundedSender<AppendEntriesRequest<Types>>,
-    pub answers: BoxStream<'a, Result<StreamAppendResult<Types>, RPCError<Types>>>,
+    pub answers: BoxStream<'a, Result<AppendResult<Types>, RPCError<Types>>>,
     sent: u64,
     answered: u64,
 }
@@ -700,3 +702,8 @@ impl<'a> Appends<'a> {
 
 /// Number of requests after which a stream has taken its raw connection.
 pub const BUSY: usize = 50;
+
+/// The fake's rejection of entries after `prev`. Its hint must reach the sender.
+pub fn conflict(prev: LogIdOf<Types>) -> AppendError<Types> {
+    AppendError::Conflict { log_id: prev, hint: Some(ConflictHint::new(vec![log_id(0)])) }
+}

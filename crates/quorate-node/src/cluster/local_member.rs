@@ -140,7 +140,7 @@ impl LocalMember {
     /// Waits until the library has stopped, and returns the reason.
     pub(crate) async fn until_library_stops(&self) -> StopReason {
         // An error also means that the library has stopped.
-        drop(self.raft.server_metrics().wait_until(|server| server.state == ServerState::Shutdown).await);
+        drop(self.raft.role_metrics().wait_until(|server| server.state == ServerState::Shutdown).await);
         if let Some(reason) = self.state.failure() {
             return reason.clone();
         }

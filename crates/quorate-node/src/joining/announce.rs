@@ -45,7 +45,7 @@ impl Joining {
     /// node knows is no proof: the leader that wrote it may have died before the others had it. So a node that does not vote
     /// asks the present leader from time to time. Other voters would hear from a voter when it campaigns.
     pub(crate) async fn announce(&self) {
-        let mut server = self.local.raft().server_metrics();
+        let mut server = self.local.raft().role_metrics();
         let (mut backoff, mut previous, mut accepted_at) = (BACKOFF, None, None);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
@@ -134,7 +134,7 @@ impl Joining {
     /// later.
     pub(crate) async fn announce_attributes(&self, attributes: AttributesChange) {
         let (mut backoff, mut logged) = (ATTRIBUTES_BACKOFF, None);
-        let mut server = self.local.raft().server_metrics();
+        let mut server = self.local.raft().role_metrics();
         // An error means that the node is stopping.
         drop(server.wait_until(|server| server.membership_config.get_node(&self.local.id()).is_some()).await);
         while !attributes.is_empty() {
@@ -151,7 +151,7 @@ impl Joining {
     /// Completes a handshake with each other member, so that all record this incarnation, and can refuse an older copy of the
     /// directory. Raft alone would not connect two followers.
     pub(crate) async fn greet_members(&self) {
-        let mut server = self.local.raft().server_metrics();
+        let mut server = self.local.raft().role_metrics();
         let (mut greeted, mut backoff) = (BTreeSet::from([self.local.member().uid]), GREETING_BACKOFF);
         let mut lists_starts = !self.local.identity().own_starts.is_empty();
         loop {

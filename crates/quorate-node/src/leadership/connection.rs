@@ -34,8 +34,7 @@ impl LeaderConnection {
 
     /// Background task: watches the connections with each leader.
     pub(crate) async fn keep_watching(&self) {
-        let (mut server, mut leaders) =
-            (self.local.raft().server_metrics(), self.local.raft().watch_leader());
+        let (mut server, mut leaders) = (self.local.raft().role_metrics(), self.local.raft().watch_leader());
         loop {
             let changed = tokio::select! {
                 biased;
@@ -64,7 +63,7 @@ impl LeaderConnection {
     /// The leader, if it is another node. It may be log-only.
     fn leader(&self) -> Option<(NodeId, Member)> {
         let id = self.local.raft().watch_leader().borrow_watched().as_ref()?.node_id;
-        let members = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        let members = self.local.raft().role_metrics().borrow_watched().membership_config.clone();
         members.get_node(&id).filter(|_| id != self.local.id()).map(|member| (id, member.clone()))
     }
 

@@ -16,9 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::error::{MembershipError, OutcomeUnknown, StopReason};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::calls;
-use crate::cluster::health::HealthCondition;
-use crate::cluster::health::HealthConditions;
-use crate::cluster::health::HealthGrade;
+use crate::cluster::health::{HealthCondition, HealthConditions, HealthGrade};
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{Changed, Redirect};
 use crate::cluster::peers::Peers;
@@ -162,7 +160,7 @@ impl LeadershipTransfer {
     pub(crate) async fn prepare_stop(&self) {
         self.eligibility.mark(HealthCondition::Stopping, true);
         // The leader may have transferred leadership to this node a moment ago.
-        let mut server = self.local.raft().server_metrics();
+        let mut server = self.local.raft().role_metrics();
         let decided = server.wait_until(|server| !server.state.is_candidate());
         let _ =
             timeout(self.local.timeouts().election_min.saturating_sub(self.leadership.leader_age()), decided)

@@ -47,7 +47,7 @@ impl Proposals {
         }
 
         if commands.iter().flatten().any(|command| command.version > 0) {
-            let server = self.local.raft().server_metrics().borrow_watched().clone();
+            let server = self.local.raft().role_metrics().borrow_watched().clone();
             // Only the leader knows which command version each member reads.
             if !server.state.is_leader() {
                 return Err(self.leadership.redirect("this node does not lead"));
@@ -77,7 +77,7 @@ impl Proposals {
     /// Why a command would replace a group of a fleet without the replica of a member. That member's join may not be applied yet.
     fn objection(&self, command: &LogCommand) -> Option<String> {
         let placements = self.local.placements()?;
-        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        let published = self.local.raft().role_metrics().borrow_watched().membership_config.clone();
         placements.objection(command, &self.local.state().members(), &published)
     }
 
@@ -90,7 +90,7 @@ impl Proposals {
 
         // The log may hold a removal that is not applied yet, also one of an earlier leader. Metrics are published with a delay.
         let applied = self.local.state().members();
-        let published = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        let published = self.local.raft().role_metrics().borrow_watched().membership_config.clone();
         let newest =
             if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
 

@@ -92,7 +92,7 @@ impl LogRepair {
     /// holds the entries. Every election then includes one of these voters.
     pub(crate) async fn wait_until_quorum_covers(&self, vote: &Vote, meta: &SnapshotMetaOf) -> bool {
         // The library rejects the snapshot of a former leader.
-        let is_outdated = || self.local.raft().server_metrics().borrow_watched().vote > *vote;
+        let is_outdated = || self.local.raft().role_metrics().borrow_watched().vote > *vote;
         while self.local.is_log_only() && self.repair.is_running() && !is_outdated() {
             if self.watermarks.quorum_covers(vote, meta).await {
                 break;
@@ -106,7 +106,7 @@ impl LogRepair {
 
     /// Background task: keeps the ids of the other voters in a file. The membership in a damaged log may be unreadable.
     pub(crate) async fn keep_voters(&self) {
-        let mut server = self.local.raft().server_metrics();
+        let mut server = self.local.raft().role_metrics();
         let (mut noted, mut has_failed) = (None, false);
         loop {
             let membership = server.borrow_and_update().membership_config.clone();

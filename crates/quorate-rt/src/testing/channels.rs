@@ -123,12 +123,12 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
     pub(super) async fn a_peek_leaves_the_item() {
         let (tx, rx) = Rt::Mpsc::channel::<u64>(BUFFER);
         let mut rx = rx.peekable();
-        assert_eq!(rx.peek(), Err(TryRecvError::Empty));
+        assert_eq!(rx.try_peek(), Err(TryRecvError::Empty));
         assert_eq!((tx.send(1).await, tx.send(2).await), (Ok(()), Ok(())));
         drop(tx);
-        assert_eq!((rx.peek().copied(), rx.peek().copied()), (Ok(1), Ok(1)));
-        assert_eq!((rx.recv().await, rx.peek().copied(), rx.try_recv()), (Some(1), Ok(2), Ok(2)));
-        assert_eq!((rx.peek().copied(), rx.recv().await), (Err(TryRecvError::Disconnected), None));
+        assert_eq!((rx.try_peek().copied(), rx.try_peek().copied()), (Ok(1), Ok(1)));
+        assert_eq!((rx.recv().await, rx.try_peek().copied(), rx.try_recv()), (Some(1), Ok(2), Ok(2)));
+        assert_eq!((rx.try_peek().copied(), rx.recv().await), (Err(TryRecvError::Disconnected), None));
     }
 
     /// A receiver waits until a deadline, and distinguishes an empty queue from a closed one.

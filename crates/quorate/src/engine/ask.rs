@@ -266,7 +266,7 @@ fn request_of<C: RaftTypeConfig>(
     let from = if request.transfer { engine.look(|state| state.transfer_from.clone()) } else { None };
     let from = from.map(|from| VoteOf::<C>::from_leader_id(from.leader_id, from.committed));
     let vote = VoteOf::<C>::from_leader_id(request.vote.leader_id, request.vote.committed);
-    VoteRequest::with_transfer(vote, request.last, from)
+    VoteRequest { vote, last_log_id: request.last, leadership_transfer_from: from }
 }
 
 fn reply_of<C: RaftTypeConfig>(response: VoteResponse<C>) -> VoteReply<C::LeaderId> {

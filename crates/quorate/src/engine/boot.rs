@@ -8,7 +8,7 @@ use crate::config::{Config, SnapshotPolicy, StepDownPolicy};
 use crate::engine::clock::Timers;
 use crate::engine::members::Members;
 use crate::errors::StorageError;
-use crate::interface;
+use crate::membership::resolved::resolve;
 use crate::type_config::alias::StoredMembershipOf;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
 use crate::types::display::Opt;
@@ -26,7 +26,7 @@ pub(crate) fn stored_of<C: RaftTypeConfig>(
     state: &RaftState<C>,
 ) -> Result<(Stored<C::LeaderId>, Members<C>), StorageError<C>> {
     let resolve = |stored: &StoredMembershipOf<C>| {
-        interface::resolve::<C>(stored.membership().clone()).map_err(|error| {
+        resolve::<C>(stored.membership().clone()).map_err(|error| {
             let text = format!("the membership of entry {} is invalid: {error}", Opt(stored.log_id()));
             StorageError::read_logs(C::err_from_string(text))
         })

@@ -9,7 +9,6 @@ use quorate_core::{Failover, Time};
 
 use crate::config::Config;
 use crate::engine::state::Engine;
-use crate::interface;
 use crate::runtime::AsyncRuntime;
 use crate::stats::counting::NotificationName;
 use crate::type_config::{RaftTypeConfig, TypeConfigExt};
@@ -33,14 +32,9 @@ impl Timers {
         }
     }
 
-    /// Whether the clock loop steps timeouts.
-    pub(crate) fn run(&self) -> bool {
-        self.tick || !interface::TICK_DRIVES_ALL_TIMERS
-    }
-
     /// Whether the timeouts of a leader send heartbeats.
     pub(crate) fn sends_heartbeats(&self) -> bool {
-        self.heartbeat && (self.tick || interface::TICK_DRIVES_ALL_TIMERS)
+        self.heartbeat && self.tick
     }
 }
 
@@ -72,15 +66,13 @@ pub(crate) async fn run<C: RaftTypeConfig>(engine: Arc<Engine<C>>) {
                 (earliest, is_delayed) = (engine.now() + delay, true);
             }
         }
-        if engine.look(|state| state.timers.run()) && engine.now() >= earliest {
+        if engine.now() >= earliest {
             engine.counting.notification(NotificationName::Tick);
             let random = random::<C>();
             let (now, rounds) = engine.step(|state, now| {
-                if let Some(name) = interface::ELECTION_DEADLINE_REACHED
-                    && state.replica.leading().is_none()
-                    && state.replica.deadline().is_some_and(|due| due <= now)
+                if state.replica.leading().is_none() && state.replica.deadline().is_some_and(|due| due <= now)
                 {
-                    engine.counting.notification(name);
+                    engine.counting.notification(NotificationName::ElectionDeadlineReached);
                 }
                 // If the log loop hangs in a purge, writes stay in the inbox. The replica must see them to notice that its store hangs.
                 state.enter_inbox(&engine);

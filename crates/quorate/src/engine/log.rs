@@ -17,7 +17,6 @@ use crate::engine::state::{Engine, EngineState, Pending};
 use crate::engine::sync::{Signal, yield_now};
 use crate::entry::{RaftEntry, RaftPayload};
 use crate::errors::{ErrorSubject, ErrorVerb, Fatal, StorageError};
-use crate::interface;
 use crate::runtime::{AsyncRuntime, OneshotSender, Select2};
 use crate::stats::counting::{BatchOf, CommandName, NotificationName};
 use crate::storage::{IOFlushed, RaftLogStorage};
@@ -159,9 +158,7 @@ where
         }
         Write::Purge { upto } => {
             let purged = store.purge(upto.clone()).await;
-            if let Some(name) = interface::LOG_PURGED {
-                engine.counting.notification(name);
-            }
+            engine.counting.notification(NotificationName::LogPurged);
             purged.map_err(|error| failed(ErrorSubject::Logs, ErrorVerb::Delete, error))?;
             Ok(WriteProgress::Written)
         }

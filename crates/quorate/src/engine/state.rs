@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_core::message::WriteSeq;
 use quorate_core::work::{Event, InternalEntry};
-use quorate_core::{Broken, EventReasons, Refusal, Replica, ServerState, Time};
+use quorate_core::{Broken, EventReasons, Refusal, Replica, Time};
 
 use crate::config::Config;
 use crate::engine::clients::Clients;
@@ -270,7 +270,7 @@ impl<C: RaftTypeConfig> Engine<C> {
         if state.stopped.is_some() {
             return None;
         }
-        state.clock_armed = state.replica.deadline().filter(|_| state.timers.run());
+        state.clock_armed = state.replica.deadline();
         Some(state.clock_armed)
     }
 
@@ -603,9 +603,7 @@ impl<C: RaftTypeConfig> EngineState<C> {
     /// Whether this node is a sole voter that leads as soon as its vote is saved. Calls for the leader wait for that: there is
     /// no other node that their clients could turn to.
     pub(crate) fn is_about_to_lead(&self) -> bool {
-        self.replica.is_unopposed()
-            && (self.timers.run() || self.replica.server_state() == ServerState::Candidate)
-            && self.stopped.is_none()
+        self.replica.is_unopposed() && self.stopped.is_none()
     }
 
     /// Saves the metadata of a new snapshot, unless one that covers more was installed in the meantime.

@@ -8,7 +8,6 @@ use quorate_core::{Failover, Mode, Options, VoterAttributes};
 use crate::engine::clock::{Timers, random};
 use crate::engine::state::{Engine, EngineState, forward_of};
 use crate::errors::{AllowNextRevertError, Fatal, NodeNotFound, Operation};
-use crate::interface;
 use crate::stats::counting::{ExternalCommandName, RaftMsgName};
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::{LogIdOf, VoteOf};
@@ -40,13 +39,11 @@ impl<'r, C: RaftTypeConfig> Trigger<'r, C> {
         if let Some(fatal) = self.engine.stopped() {
             return Err(fatal);
         }
-        if let Some(name) = interface::EXTERNAL_TICK {
-            self.engine.counting.message(RaftMsgName::ExternalCommand(name));
-        }
+        self.engine.counting.message(RaftMsgName::ExternalCommand(ExternalCommandName::Tick));
         let random = random::<C>();
         self.engine.step(|state, now| {
             state.replica.timeout(now, random);
-            if state.timers.heartbeat && !state.timers.sends_heartbeats() {
+            if state.timers.heartbeat && !state.timers.tick {
                 state.replica.heartbeat_if_due(now);
             }
         });
@@ -179,8 +176,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         Self { engine }
     }
 
-    /// Turns the node's timers on or off. Without them there are no elections, heartbeats or other timeouts. In
-    /// `quorate-v010`, only heartbeats stop. See
+    /// Turns a leader's heartbeat timer on or off. Elections do not depend on it. See
     /// [`Config::enable_tick`](crate::Config::enable_tick).
     pub fn tick(&self, enabled: bool) {
         self.switch(|timers| timers.tick = enabled);
@@ -268,13 +264,7 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, _| state.replica.set_voter_attributes(attributes));
     }
 
-    /// Former name of [`voter_attributes`](Self::voter_attributes).
-    #[deprecated(note = "renamed to `voter_attributes`")]
-    pub fn standings(&self, attributes: impl IntoIterator<Item = (C::NodeId, VoterAttributes)>) {
-        self.voter_attributes(attributes)
-    }
-
-    /// Whether the node's timers are on.
+    /// Whether a leader's heartbeat timer is on.
     pub fn is_tick_enabled(&self) -> bool {
         self.engine.look(|state| state.timers.tick)
     }

@@ -12,7 +12,7 @@
 /// | `Node` | [`impls::BasicNode`](crate::impls::BasicNode) |
 /// | `LeaderId` | [`impls::leader_id_adv::LeaderId`](crate::impls::leader_id_adv::LeaderId) |
 /// | `Vote` | [`impls::Vote`](crate::impls::Vote) |
-/// | `Membership`, `MembershipEdit` (only in `quorate-v010`) | [`Membership`](crate::Membership), [`ChangeMembers`](crate::ChangeMembers) |
+/// | `Membership`, `MembershipEdit` | [`Membership`](crate::Membership), [`ChangeMembers`](crate::ChangeMembers) |
 /// | `Payload` | [`impls::EntryPayload`](crate::impls::EntryPayload) |
 /// | `Entry` | [`impls::Entry`](crate::impls::Entry) |
 /// | `AsyncRuntime` | `impls::TokioRuntime` (feature `tokio-rt`) |
@@ -43,7 +43,7 @@ macro_rules! declare_raft_types {
         #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
         #[$crate::macros::followed_by(impl $crate::RaftTypeConfig for $config {
             // The first type for a name counts, so the given types come before the defaults.
-            $crate::__expand_raft_types!(
+            $crate::macros::expand!(
                 KEYED,
                 (NAME, ATTRIBUTES, PARAMETER, BOUND, TYPE) => { ATTRIBUTES type NAME PARAMETER = TYPE BOUND; },
                 $($((
@@ -60,6 +60,9 @@ macro_rules! declare_raft_types {
                 (Term, , , , u64),
                 (LeaderId, , , , $crate::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>),
                 (Vote, , , , $crate::impls::Vote<Self::LeaderId>),
+                (Membership, , , , $crate::impls::Membership<Self::NodeId, Self::Node>),
+                (MembershipEdit, , , , $crate::impls::ChangeMembers<Self::NodeId, Self::Node>),
+                (Payload, , , , $crate::impls::EntryPayload<Self::D, Self::Membership>),
                 (Entry, , , , $crate::impls::Entry<
                     <Self::LeaderId as $crate::vote::RaftLeaderId>::Committed,
                     Self::Payload,

@@ -1,13 +1,78 @@
 //! Snapshots, the state of a log, and the role of a node.
 
-use std::fmt::Debug;
+use std::fmt;
+use std::fmt::{Debug, Display, Formatter};
 
+use crate::base::OptionalSend;
 use crate::log_id::LogId;
+use crate::membership::{RaftMembership, StoredMembership};
 use crate::type_config::RaftTypeConfig;
 use crate::type_config::alias::LogIdOf;
+use crate::types::display::Opt;
 use crate::vote::RaftCommittedLeaderId;
 
-pub use crate::membership::containers::{Snapshot, SnapshotMeta};
+/// A snapshot: metadata and content.
+#[derive(Debug, Clone)]
+pub struct Snapshot<CLID, Mem, SD>
+where
+    CLID: RaftCommittedLeaderId,
+    Mem: RaftMembership,
+    SD: OptionalSend + 'static,
+{
+    /// The metadata.
+    pub meta: SnapshotMeta<CLID, Mem>,
+    /// The content.
+    pub snapshot: SD,
+}
+
+impl<CLID, Mem, SD> Display for Snapshot<CLID, Mem, SD>
+where
+    CLID: RaftCommittedLeaderId,
+    Mem: RaftMembership,
+    SD: OptionalSend + 'static,
+{
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "Snapshot{{meta: {}}}", self.meta)
+    }
+}
+
+/// Metadata of a snapshot: the last entry and the last membership that it covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(bound = "", from = "wire::ReadMeta<CLID, Mem>"))]
+pub struct SnapshotMeta<CLID: RaftCommittedLeaderId, Mem: RaftMembership> {
+    /// The last entry in the snapshot.
+    pub last_log_id: Option<LogId<CLID>>,
+    /// The last membership in the snapshot.
+    pub last_membership: StoredMembership<CLID, Mem>,
+}
+
+impl<CLID: RaftCommittedLeaderId, Mem: RaftMembership> SnapshotMeta<CLID, Mem> {
+    /// Identifies the snapshot in errors.
+    pub fn signature(&self) -> SnapshotSignature<CLID> {
+        SnapshotSignature {
+            last_log_id: self.last_log_id.clone(),
+            last_membership_log_id: self.last_membership.log_id().clone().map(Box::new),
+        }
+    }
+
+    /// The last entry in the snapshot.
+    pub fn last_log_id(&self) -> Option<&LogId<CLID>> {
+        self.last_log_id.as_ref()
+    }
+}
+
+impl<CLID: RaftCommittedLeaderId, Mem: RaftMembership> Default for SnapshotMeta<CLID, Mem> {
+    fn default() -> Self {
+        Self { last_log_id: None, last_membership: StoredMembership::default() }
+    }
+}
+
+impl<CLID: RaftCommittedLeaderId, Mem: RaftMembership> Display for SnapshotMeta<CLID, Mem> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{{last_log:{}, last_membership: {}}}", Opt(&self.last_log_id), self.last_membership)
+    }
+}
 
 /// Name of a snapshot.
 pub type SnapshotId = String;
@@ -29,22 +94,38 @@ pub struct SnapshotSignature<CLID: RaftCommittedLeaderId> {
 /// The serialized format of older versions, in which snapshots had a name. Old and new versions can read each other's
 /// data, even in formats without field names.
 #[cfg(feature = "serde")]
-pub(crate) mod wire {
-    use serde::Deserialize;
+mod wire {
     use serde::ser::SerializeStruct;
-    use serde::{Serialize, Serializer};
+    use serde::{Deserialize, Serialize, Serializer};
 
-    use super::{LogId, RaftCommittedLeaderId, SnapshotId};
+    use super::{LogId, RaftCommittedLeaderId, RaftMembership, SnapshotId, StoredMembership};
 
     /// The name that is written.
     const NO_NAME: &str = "";
 
     #[derive(Serialize, Deserialize)]
-    pub(crate) struct SnapshotMeta<L, M> {
-        pub(crate) last_log_id: L,
-        pub(crate) last_membership: M,
+    pub(super) struct SnapshotMeta<L, M> {
+        last_log_id: L,
+        last_membership: M,
         #[serde(default)]
-        pub(crate) snapshot_id: SnapshotId,
+        snapshot_id: SnapshotId,
+    }
+
+    pub(super) type ReadMeta<CLID, Mem> = SnapshotMeta<Option<LogId<CLID>>, StoredMembership<CLID, Mem>>;
+
+    impl<CLID: RaftCommittedLeaderId, Mem: RaftMembership> From<ReadMeta<CLID, Mem>>
+        for super::SnapshotMeta<CLID, Mem>
+    {
+        fn from(meta: ReadMeta<CLID, Mem>) -> Self {
+            Self { last_log_id: meta.last_log_id, last_membership: meta.last_membership }
+        }
+    }
+
+    impl<CLID: RaftCommittedLeaderId, Mem: RaftMembership> Serialize for super::SnapshotMeta<CLID, Mem> {
+        fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+            let Self { last_log_id, last_membership } = self;
+            SnapshotMeta { last_log_id, last_membership, snapshot_id: NO_NAME.into() }.serialize(to)
+        }
     }
 
     #[derive(Deserialize)]

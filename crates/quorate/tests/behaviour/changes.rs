@@ -10,8 +10,8 @@ use quorate::{BasicNode, ChangeMembers, Config, ServerState};
 use super::cluster::{
     Cluster, LONG, WAIT_MAX, acknowledged, config, configs, elapse, last_log, soon, spawn, term,
 };
-use super::interface::transferred;
 use super::network::{Kind, Node};
+use super::shorthands::transferred;
 use super::stores::Add;
 
 /// Three voters, and two learners that have caught up.

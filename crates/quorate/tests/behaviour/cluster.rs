@@ -9,10 +9,9 @@ use quorate::async_runtime::{Instant, WatchReceiver};
 use quorate::errors::{ClientWriteError, Fatal, RaftError};
 use quorate::raft::ClientWriteResponse;
 use quorate::type_config::TypeConfigExt;
-use quorate::{BasicNode, Config, ConfigError, SnapshotPolicy};
+use quorate::{BasicNode, Config, SnapshotPolicy};
 use tokio::task::JoinHandle;
 
-use super::interface::convert;
 use super::network::{Network, Node, Router};
 use super::stores::{Add, Id, Machine, MemLog, Types};
 
@@ -87,8 +86,7 @@ impl Cluster {
         let disk = self.disks.entry(id).or_default().clone();
         let network = Network { from: id, router: self.router.clone() };
         let started = Node::new(id, self.config.clone(), network, disk.log, disk.machine).await;
-        let node = started
-            .map_err(|error| convert::<_, RaftError<Types, ConfigError>>(error).into_fatal().unwrap())?;
+        let node = started.map_err(|error| error.into_fatal().unwrap())?;
         self.router.add(id, node.clone());
         self.nodes.insert(id, node.clone());
         Ok(node)

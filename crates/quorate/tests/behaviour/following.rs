@@ -16,8 +16,8 @@ use quorate::{
 };
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
-use super::interface::Calls;
 use super::network::{Kind, Node};
+use super::shorthands::Calls;
 use super::stores::{Add, Id, Types};
 
 fn id(term: u64, index: u64) -> Id {
@@ -306,7 +306,7 @@ async fn the_last_contact_is_with_the_leader_of_the_current_vote_since_the_start
     assert_eq!(contact(&cluster.start(second).await).await, None, "it has only read its vote from the disk");
 }
 
-/// A deposed leader of openraft alpha.37 can pass on the commit of its successor, whose entries have replaced its own.
+/// A deposed leader that runs openraft can pass on the commit of its successor, whose entries have replaced its own.
 #[tokio::test(start_paused = true)]
 async fn a_commit_of_a_later_leader_covers_no_entry_of_the_sender() {
     let (cluster, node) = follower().await;

@@ -1,20 +1,24 @@
 //! Messages that no correct node sends are rejected or tolerated. No panic, no hang, and no committed entry is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::entry::RaftEntry;
 use quorate::errors::Fatal;
 use quorate::impls::leader_id_adv::LeaderId;
-use quorate::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use quorate::network::{RPCOption, RPCTypes};
+use quorate::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use quorate::type_config::alias::{EntryOf, SnapshotOf, VoteOf};
 use quorate::{
     BasicNode, Entry, EntryPayload, LogId, Membership, ServerState, Snapshot, SnapshotMeta, StoredMembership,
 };
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn};
-use super::interface::Calls;
 use super::network::Node;
+use super::shorthands::Calls;
 use super::stores::{Add, Id, Types};
 
 pub fn vote(term: u64, node_id: u64, committed: bool) -> VoteOf<Types> {
@@ -312,4 +316,14 @@ async fn snapshots_with_an_impossible_meta_are_refused_with_a_reason() {
     let empty = soon(node.install_full_snapshot(vote(3, 9, true), offer(None, None))).await.unwrap();
     assert_eq!(empty.vote, vote(3, 9, true));
     unharmed(&cluster, &node).await;
+}
+
+#[test]
+fn the_helpers_of_a_transport_are_those_of_openraft() {
+    let asked = vote(2, 3, false);
+    for granted in [false, true] {
+        assert_eq!(VoteResponse::<Types>::new(asked, None, granted).is_granted_to(&asked), granted);
+    }
+    assert!(RPCTypes::PreVote as u8 > RPCTypes::TransferLeader as u8);
+    assert!(RPCOption::new(Duration::MAX).soft_ttl() > Duration::MAX / 2);
 }

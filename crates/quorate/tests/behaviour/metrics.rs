@@ -9,10 +9,11 @@ use quorate::raft::{AppendEntriesRequest, FlushPoint};
 use quorate::{Config, RaftMetrics, ServerState, Vote};
 
 use super::cluster::{
-    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, soon, spawn, steady, term,
+    Cluster, LONG, WAIT_MAX, acknowledged, by_hand, config, elapse, soon, spawn, steady, term, write,
 };
-use super::interface::Calls;
+use super::messages::{id, request, vote};
 use super::network::Node;
+use super::shorthands::Calls;
 use super::stores::{Add, Id, Types};
 
 async fn found() -> (Cluster, Node, [u64; 2]) {
@@ -228,4 +229,40 @@ async fn server_metrics_alone_show_a_candidate_that_gives_up() {
     for state in [ServerState::Candidate, ServerState::Follower] {
         soon(server.wait_until(|server| server.state == state)).await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_metrics_show_the_last_contact_even_by_a_conflict() {
+    let (mut cluster, leader, _) = Cluster::of_three(config()).await;
+    assert_eq!(leader.metrics().borrow_watched().last_leader_contact, None);
+    cluster.router.isolate(2);
+    cluster.stop(2).await;
+    let node = cluster.start(2).await;
+    let server = node.server_metrics();
+    elapse(Duration::from_millis(10)).await;
+    assert_eq!(server.borrow_watched().last_leader_contact, None);
+    let beyond =
+        AppendEntriesRequest { vote: vote(1, 1, true), prev_log_id: Some(id(1, 1, 9)), ..request(None, []) };
+    assert!(node.append(beyond).await.unwrap().is_conflict());
+    elapse(Duration::from_millis(10)).await;
+    let contact = server.borrow_watched().last_leader_contact;
+    assert!(contact.is_some() && contact == node.metrics().borrow_watched().last_leader_contact);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_role_metrics_are_quiet_while_entries_are_replicated() {
+    let (cluster, leader, [follower, _]) = Cluster::of_three(config()).await;
+    elapse(LONG).await;
+    let follower = &cluster.nodes[&follower];
+    let (mut role, mut server) = (follower.role_metrics(), follower.server_metrics());
+    assert_eq!(role.borrow_and_update().current_leader.as_ref(), Some(leader.node_id()));
+    drop(server.borrow_and_update());
+
+    write(&leader, 3).await;
+    elapse(LONG).await;
+    assert!(server.changed().now_or_never().is_some(), "the last contact has changed");
+    assert!(role.changed().now_or_never().is_none());
+
+    leader.trigger().transfer_leader(*follower.node_id()).await.unwrap();
+    soon(role.wait_until(|role| role.state.is_leader())).await.unwrap();
 }

@@ -11,14 +11,13 @@ use quorate::base::{BoxFuture, BoxStream};
 use quorate::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use quorate::network::{RPCOption, stream_append_sequential};
 use quorate::raft::{
-    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use quorate::type_config::alias::{SnapshotOf, VoteOf};
 use quorate::{BasicNode, RPCTypes, Raft, RaftNetworkFactory, RaftNetworkV2};
 
 use super::cluster::{elapse, spawn};
-use super::interface::{self, Response, StreamResult};
 use super::stores::{Machine, Types};
 
 pub type Node = Raft<Types, Machine>;
@@ -372,7 +371,7 @@ async fn append(
     way: (u64, u64),
     mut rpc: AppendEntriesRequest<Types>,
     option: &RPCOption,
-) -> Result<Response<Types>, RPCError<Types>> {
+) -> Result<AppendResult<Types>, RPCError<Types>> {
     let most = router.change(|inner| inner.partial).unwrap_or(usize::MAX);
     let partial = (rpc.entries.len() > most).then(|| rpc.entries[most - 1].log_id);
     let kind = kind_of(&rpc);
@@ -389,7 +388,7 @@ async fn append(
         router.tell(way.0, way.1, &rpc);
         let answer = node.append_entries(rpc).await.map_err(failed)?;
         Ok(match partial {
-            Some(last) => interface::partial(answer, last),
+            Some(last) => answer.map(|_| Some(last)),
             None => answer,
         })
     };
@@ -445,7 +444,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<Response<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         self.note(kind_of(&rpc), &option);
         append(&self.router, self.way, rpc, &option).await
     }
@@ -454,7 +453,7 @@ impl RaftNetworkV2<Types> for Link {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {

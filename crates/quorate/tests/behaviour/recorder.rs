@@ -10,8 +10,8 @@ use quorate::errors::Fatal;
 use quorate::metrics::MetricsRecorder;
 
 use super::cluster::{Cluster, LONG, config, elapse, soon};
-use super::interface::Calls;
 use super::network::Node;
+use super::shorthands::Calls;
 use super::stores::Add;
 
 /// Records all values, and calls its node each time. This would hang if the recorder was called while a lock is held.

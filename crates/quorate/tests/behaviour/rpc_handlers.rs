@@ -11,9 +11,9 @@ use quorate::type_config::alias::VoteOf;
 use quorate::{ServerState, SnapshotMeta};
 
 use super::cluster::{Cluster, LONG, config, elapse, last_log, soon, spawn, term};
-use super::interface::{Calls, convert};
 use super::messages::{entry, id, request, vote};
 use super::network::Node;
+use super::shorthands::Calls;
 use super::stores::{Add, Id, Types};
 
 /// A single node. The test plays the leader, node 9.
@@ -118,7 +118,7 @@ async fn a_stream_is_answered_in_order_each_when_durable_and_ends_at_the_first_e
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 2))));
     assert_eq!(soon(answers.next()).await.unwrap().unwrap(), Ok(Some(id(3, 9, 5))));
     let conflict = soon(answers.next()).await.unwrap().unwrap();
-    assert_eq!(StreamAppendError::<Types>::Conflict(id(3, 9, 9)), convert(conflict.unwrap_err()));
+    assert_eq!(StreamAppendError::<Types>::Conflict(id(3, 9, 9)), conflict.unwrap_err().into());
     assert!(soon(answers.next()).await.is_none());
 }
 

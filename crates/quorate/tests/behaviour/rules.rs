@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate::async_runtime::WatchReceiver;
 use quorate::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use quorate::membership::VoterAttributes;
+use quorate::membership::{QuorumSet, VoterAttributes};
 use quorate::raft::ChangeMembershipRequest;
 use quorate::rule::Rule;
 use quorate::{BasicNode, ChangeMembers, EntryPayload, Membership};
@@ -54,6 +54,8 @@ async fn two_copies_commit_a_write_and_four_of_five_voters_elect_a_leader() {
     let restarted = cluster.start(gone).await;
     restarted.wait(WAIT_MAX).applied_index_at_least(Some(last + 1), "follows").await.unwrap();
     assert_eq!(rules(&restarted), [two], "the rule was in its log");
+    assert_eq!(Vec::from_iter(restarted.voter_ids()), [1, 2, 3, 4, 5]);
+    assert_eq!(restarted.learner_ids().count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,17 +66,46 @@ async fn voters_with_a_rule_change_together_with_it() {
     soon(leader.change_membership_with_payload(request(all.clone()))).await.unwrap();
     let refused = soon(leader.change_membership([1, 2], true)).await.unwrap_err();
     let RaftError::APIError(ClientWriteError::ChangeMembershipError(refused)) = refused else { panic!() };
-    assert!(matches!(refused, ChangeMembershipError::UnsupportedMembershipTransition(_)), "{refused}");
+    assert!(matches!(refused, ChangeMembershipError::UnprovenReadWriteIntersection(_)), "{refused}");
+    assert!(refused.to_string().contains("with_rule"), "{refused}");
     // In a single step, one copy may be on a voter that the next leader does not ask by the old rule.
     let nodes = (1..=3).map(|id| (id, BasicNode::new(format!("node {id}")))).collect::<BTreeMap<_, _>>();
     let one = Membership::with_rules([copies(1, &[1, 2, 3])], nodes).unwrap();
     let refused = soon(leader.append_membership(one, EntryPayload::Blank, [])).await.unwrap_err();
-    assert!(refused.to_string().contains("from voters [{1, 2, 3}] to voters [{1, 2, 3}]"), "{refused}");
+    assert!(
+        refused.to_string().contains("unsupported membership transition: from {voters:[3 of (1, 2, 3)"),
+        "{refused}"
+    );
 
     soon(leader.change_membership_with_payload(request(Rule::Majority([1, 2].into())))).await.unwrap();
     assert_eq!(rules(&leader), [Rule::Majority([1, 2].into())]);
     soon(leader.change_membership([1, 2, 3], true)).await.unwrap();
     soon(leader.client_write(Add(1))).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_begins_with_a_rule_and_keeps_it_while_learners_change() {
+    let mut cluster = Cluster::new(config());
+    for id in 1..=4 {
+        cluster.start(id).await;
+    }
+    let nodes = (1..=3).map(|id| (id, BasicNode::new(format!("node {id}")))).collect::<BTreeMap<_, _>>();
+    let all = copies(3, &[1, 2, 3]);
+    let first = Membership::with_rules([all.clone()], nodes).unwrap();
+    assert!(first.is_quorum([1, 2, 3].iter()) && !first.is_quorum([1, 2].iter()));
+    soon(cluster.nodes[&1].initialize(first)).await.unwrap();
+
+    let leader = cluster.leader().await;
+    soon(leader.add_learner(4, BasicNode::new("node 4"), true)).await.unwrap();
+    soon(leader.change_membership([1, 2, 3], true)).await.unwrap();
+    assert_eq!(rules(&leader), [all]);
+    assert_eq!(Vec::from_iter(leader.learner_ids()), [4]);
+
+    cluster.router.isolate(cluster.others(&leader)[0]);
+    let writer = leader.clone();
+    let written = spawn(async move { writer.client_write(Add(1)).await.is_ok() });
+    elapse(LONG).await;
+    assert!(!written.is_finished() || !written.await.unwrap(), "a majority commits nothing");
 }
 
 #[tokio::test(start_paused = true)]

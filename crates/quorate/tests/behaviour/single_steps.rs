@@ -11,7 +11,6 @@ use quorate::type_config::alias::ChangeMembershipErrorOf;
 use quorate::{BasicNode, Config, EntryPayload, Membership, ServerState};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, last_log, soon, spawn};
-use super::interface::in_error;
 use super::network::{Kind, Node};
 use super::stores::{Add, Types};
 
@@ -200,22 +199,10 @@ async fn what_is_no_membership_or_does_not_follow_is_refused() {
         let ChangeMembershipError::UnsupportedMembershipTransition(far) = refused(wide.clone()).await else {
             panic!("{wide}")
         };
-        assert_eq!((far.previous, far.proposed), (in_error(&members(&[&[1, 2, 3]], 4)), in_error(&wide)));
+        assert_eq!((far.previous, far.proposed), (members(&[&[1, 2, 3]], 4).to_string(), wide.to_string()));
     }
     assert_eq!(last_log(&leader), end, "nothing was written");
     assert_eq!(reads(&leader), [[1, 2, 3]]);
-}
-
-/// Only a deserialized membership can contain a voter without a node. `quorate-v010` does not decode it.
-#[cfg(all(feature = "serde", not(v010)))]
-#[tokio::test(start_paused = true)]
-async fn a_voter_that_is_no_node_is_refused() {
-    let (_cluster, leader) = founded().await;
-    let unknown: Members =
-        serde_json::from_str(r#"{"configs":[[1,2,3,9]],"nodes":{"1":{"addr":"node 1"}}}"#).unwrap();
-    let refused = change_error(append(&leader, unknown).await.unwrap_err());
-    let ChangeMembershipError::LearnerNotFound(refused) = refused else { panic!("{refused}") };
-    assert_eq!(refused.node_id, 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -132,7 +132,7 @@ async fn a_lone_voter_that_is_not_restored_campaigns_at_once() {
     assert_eq!(term(&node), before + 1);
 }
 
-/// openraft alpha.37 forgets the lease in a restart. Then the voter could elect another leader while the previous one still
+/// If a restart forgot the lease, the voter could elect another leader while the previous one still
 /// serves lease reads.
 #[tokio::test(start_paused = true)]
 async fn a_restarted_voter_keeps_its_promise_to_the_leader() {

@@ -9,8 +9,8 @@ use quorate::raft::{AppendEntriesRequest, WatchChangeHandle};
 use quorate::{BasicNode, ReadPolicy, ServerState, Vote};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
-use super::interface::Calls;
 use super::network::{Kind, Node};
+use super::shorthands::Calls;
 use super::stores::{Add, Types};
 
 type Reported = Arc<Mutex<Vec<&'static str>>>;

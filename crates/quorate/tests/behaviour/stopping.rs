@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::join;
-use quorate::ServerState;
+use futures_util::{StreamExt, stream};
+use quorate::errors::{Fatal, RaftError};
+use quorate::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use quorate::{ServerState, Snapshot, SnapshotMeta};
 use tokio::time::Instant;
 
 use super::cluster::{Cluster, WAIT_MAX, config, elapse, last_log, soon, term};
+use super::messages::{entry, id, vote};
 use super::stores::Add;
 
 const DELAY: Duration = Duration::from_millis(20);
@@ -92,4 +96,32 @@ async fn a_log_store_that_hangs_delays_a_shutdown_by_a_second() {
     leader.client_write_ff(Add(1), None).await.unwrap();
     elapse(DELAY).await;
     assert_eq!(stop(&mut cluster, 1).await, Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_node_says_so_to_each_call_of_a_peer() {
+    let node = Cluster::new(config()).start(1).await;
+    soon(node.shutdown()).await.unwrap();
+    let (leader, stopped) = (vote(1, 2, true), RaftError::Fatal(Fatal::Stopped));
+
+    let with_a_gap = vec![entry(id(1, 2, 0)), entry(id(1, 2, 5))];
+    for entries in [Vec::new(), vec![entry(id(1, 2, 0))], with_a_gap] {
+        let append = AppendEntriesRequest { vote: leader, prev_log_id: None, entries, leader_commit: None };
+        assert_eq!(node.append_entries(append.clone()).await, Err(stopped.clone()));
+        let responses: Vec<_> = node.stream_append(stream::iter([append])).collect().await;
+        assert_eq!(responses, [Err(Fatal::Stopped)]);
+    }
+
+    let asked = VoteRequest::new(vote(2, 2, false), None);
+    assert_eq!(node.vote(asked.clone()).await, Err(stopped.clone()));
+    assert_eq!(node.pre_vote(asked).await, Err(stopped));
+    for to in [1, 3] {
+        let transfer = TransferLeaderRequest::new(leader, to, None);
+        assert_eq!(node.handle_transfer_leader(transfer).await, Err(Fatal::Stopped));
+    }
+    for last_log_id in [None, Some(id(1, 2, 3))] {
+        let meta = SnapshotMeta { last_log_id, ..Default::default() };
+        let snapshot = Snapshot { meta, snapshot: Default::default() };
+        assert_eq!(node.install_full_snapshot(leader, snapshot).await, Err(Fatal::Stopped));
+    }
 }

@@ -7,8 +7,9 @@ use quorate::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use quorate::{Config, ServerState, Vote};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse, soon, spawn, term};
-use super::interface::{Calls, transferred};
+use super::messages::{id, vote};
 use super::network::{Failure, Kind};
+use super::shorthands::{Calls, transferred};
 use super::stores::{Add, Types};
 
 /// The lease, which is also the longest election timeout.
@@ -302,5 +303,16 @@ async fn a_vote_that_arrives_after_its_timeout_counts_but_gives_no_lease_for_rea
         node.wait(WAIT_MAX).state(ServerState::Leader, "elected").await.unwrap();
         assert_eq!(term(node), 2);
         assert!(node.get_read_linearizer(quorate::ReadPolicy::LeaseRead).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_transfer_from_the_own_leader_overrides_a_lease() {
+    let (cluster, _, _) = Cluster::of_three(config()).await;
+    let asked = VoteRequest::new(vote(2, 3, false), Some(id(1, 1, 1)));
+    assert_eq!(asked.leadership_transfer_from, None);
+    for from in [vote(0, 1, true), vote(1, 1, false), vote(1, 3, true), vote(1, 1, true)] {
+        let response = cluster.nodes[&2].vote(transferred(asked.clone(), from)).await.unwrap();
+        assert_eq!(response.vote_granted, from == vote(1, 1, true), "{from}");
     }
 }

@@ -12,8 +12,8 @@ use quorate::{BasicNode, Config};
 use tokio::task::JoinHandle;
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, Written, config, elapse, last_log, soon, spawn};
-use super::interface::{Calls, Results, convert};
 use super::network::Node;
+use super::shorthands::{Calls, Results};
 use super::stores::{Add, Types};
 
 fn adds(count: u64) -> impl Iterator<Item = Add> {
@@ -292,8 +292,7 @@ async fn a_responder_of_a_node_that_stops_is_dropped_without_a_result() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_may_wait_a_little_for_company() {
-    let linger =
-        Config { api_batch_linger_ms: convert(20_u64), api_batch_capacity: convert(8_u64), ..config() };
+    let linger = Config { api_batch_linger_ms: Some(20), api_batch_capacity: Some(8), ..config() };
     let mut cluster = Cluster::new(linger);
     let leader = cluster.found([1]).await;
     let log = cluster.disks[&1].log.clone();

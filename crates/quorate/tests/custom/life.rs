@@ -3,9 +3,18 @@
 use std::collections::BTreeSet;
 
 use quorate::async_runtime::WatchReceiver;
+use quorate::type_config::alias::{NodeIdOf, NodeOf};
 use quorate::vote::RaftLeaderId;
-use quorate::{Config, LogIdOptionExt, ReadPolicy, SnapshotPolicy};
+use quorate::{ChangeMembers, Config, LogIdOptionExt, Membership, ReadPolicy, SnapshotPolicy};
 use quorate_kit::{Cluster, Kind, Node, Number, WAIT_MAX, soon};
+
+/// Any types, with the default membership of their ids and nodes.
+pub trait WithDefaultMembership: Kind<Membership = Members<Self>, MembershipEdit = Edit<Self>> {}
+
+impl<C: Kind<Membership = Members<C>, MembershipEdit = Edit<C>>> WithDefaultMembership for C {}
+
+type Members<C> = Membership<NodeIdOf<C>, NodeOf<C>>;
+type Edit<C> = ChangeMembers<NodeIdOf<C>, NodeOf<C>>;
 
 /// Takes snapshots only on request, and keeps no log entries that a snapshot covers.
 pub fn config() -> Config {
@@ -28,7 +37,7 @@ pub async fn write<C: Kind>(leader: &Node<C>, numbers: impl IntoIterator<Item = 
 }
 
 /// Bootstraps a cluster, writes, reads, changes members, compacts the log, loses the leader, and restarts.
-pub async fn live<C: Kind>() {
+pub async fn live<C: WithDefaultMembership>() {
     let mut cluster = Cluster::<C>::new(config());
     let leader = cluster.found([1, 2, 3]).await;
     let (sum, index) = write(&leader, 1..=20).await;
@@ -70,7 +79,7 @@ async fn shows_itself<C: Kind>(leader: &Node<C>, index: u64) {
     soon(leader.wait_for_recovery(None)).await.unwrap();
 }
 
-async fn changes_members<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
+async fn changes_members<C: WithDefaultMembership>(cluster: &mut Cluster<C>, leader: &Node<C>) {
     cluster.start(4).await;
     soon(leader.add_learner(C::NodeId::of(4), C::node(4), true)).await.unwrap_or_else(|e| panic!("{e}"));
     let own = cluster.number_of(leader);
@@ -86,7 +95,7 @@ async fn changes_members<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
 }
 
 /// A node that joins after a purge gets the snapshot, and the entries after it.
-async fn compacts<C: Kind>(cluster: &mut Cluster<C>, leader: &Node<C>) {
+async fn compacts<C: WithDefaultMembership>(cluster: &mut Cluster<C>, leader: &Node<C>) {
     leader.trigger().snapshot().await.unwrap();
     let applied = leader.metrics().borrow_watched().last_applied.clone();
     leader.wait(WAIT_MAX).purged(applied, "purged").await.unwrap();

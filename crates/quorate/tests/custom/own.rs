@@ -99,8 +99,7 @@ impl fmt::Display for Cargo {
 
 impl RaftPayload for Cargo {
     type D = Unique;
-    type NodeId = RankedId;
-    type Node = Place;
+    type Membership = Membership<RankedId, Place>;
 
     fn blank() -> Self {
         Self::default()
@@ -207,6 +206,8 @@ impl RaftTypeConfig for ByHand {
     type Term = Epoch;
     type LeaderId = Chair;
     type Vote = Ballot;
+    type Membership = Membership<RankedId, Place>;
+    type MembershipEdit = quorate::ChangeMembers<RankedId, Place>;
     type Payload = Cargo;
     type Entry = Record;
     type AsyncRuntime = Thin;
@@ -299,7 +300,7 @@ async fn an_entry_may_call_its_node_when_it_is_read_or_dropped() {
             leader_commit: None,
         };
         let answer = soon(node.append_entries(request)).await.unwrap();
-        assert!(answer.is_success(), "{answer}");
+        assert!(answer.is_ok(), "{answer:?}");
     }
     // These payloads are never written.
     let request = ChangeMembershipRequest::new([RankedId::of(1)], false)

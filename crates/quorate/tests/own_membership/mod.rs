@@ -1,4 +1,4 @@
-//! Clusters with a type of membership that the application defines. Only `quorate-v010` has these.
+//! Clusters with a type of membership that the application defines.
 //!
 //! Every test also checks that no method of the membership or of its edit runs under the lock of a node.
 

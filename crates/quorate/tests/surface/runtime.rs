@@ -78,11 +78,11 @@ async fn queues() {
 
     let (tx, rx) = Adv::mpsc::<u64>(4);
     let mut rx = rx.peekable();
-    assert_eq!(rx.peek(), Err(TryRecvError::Empty));
+    assert_eq!(rx.try_peek(), Err(TryRecvError::Empty));
     for item in 1..=3 {
         tx.send(item).await.unwrap();
     }
-    assert_eq!((rx.peek().copied(), rx.peek().copied()), (Ok(1), Ok(1)));
+    assert_eq!((rx.try_peek().copied(), rx.try_peek().copied()), (Ok(1), Ok(1)));
     assert_eq!((rx.recv().await, rx.try_recv()), (Some(1), Ok(2)));
     drop(rx);
     assert_eq!(tx.send(4).await.unwrap_err().to_string(), "channel closed");
@@ -221,9 +221,9 @@ async fn a_peek_can_wait_for_the_item() {
     let (tx, rx) = Adv::mpsc(1);
     let mut rx = rx.peekable();
     assert_eq!(rx.try_peek(), Err(TryRecvError::Empty));
-    assert_eq!(tokio::join!(rx.wait_and_peek(), tx.send(1)), (Some(&1), Ok(())));
+    assert_eq!(tokio::join!(rx.peek(), tx.send(1)), (Some(&1), Ok(())));
     drop(tx);
-    assert_eq!(rx.wait_and_peek().await, Some(&1));
+    assert_eq!(rx.peek().await, Some(&1));
     assert_eq!(rx.try_peek(), Ok(&1));
-    assert_eq!((rx.recv().await, rx.wait_and_peek().await), (Some(1), None));
+    assert_eq!((rx.recv().await, rx.peek().await), (Some(1), None));
 }

@@ -146,6 +146,9 @@ impl<C: RaftTypeConfig> Convert<InitializeError<C::NodeId, C::Node>> for engine:
             Self::NotInMembers(error) => {
                 NotInMembers { node_id: error.node_id, membership: error.membership.convert() }.into()
             }
+            Self::InvalidMembership(error) => {
+                unreachable!("all nodes are voters, and this node is among them: {error}")
+            }
         }
     }
 }

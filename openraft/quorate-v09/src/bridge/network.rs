@@ -7,8 +7,7 @@ use std::mem::replace;
 use std::pin::{Pin, pin};
 use std::task::{Poll, ready};
 
-use quorate::errors as engine;
-use quorate::raft as message;
+use quorate::{errors as engine, raft as message};
 
 use super::Convert as _;
 use super::types::{EngineVote, Types};
@@ -128,7 +127,8 @@ impl<C: RaftTypeConfig, N: RaftNetwork<C>> quorate::RaftNetworkV2<Types<C>> for 
         &mut self,
         rpc: message::AppendEntriesRequest<Types<C>>,
         option: RPCOption,
-    ) -> Result<message::AppendEntriesResponse<Types<C>>, engine::RPCError<Types<C>>> {
+    ) -> Result<message::AppendResult<Types<C>>, engine::RPCError<Types<C>>> {
+        let (prev, last) = (rpc.prev_log_id.clone(), rpc.last_log_id());
         let (mut count, request) = (rpc.entries.len(), rpc.convert());
         let sent = if self.splits_left == 0 {
             self.send(request, &option).await
@@ -143,7 +143,11 @@ impl<C: RaftTypeConfig, N: RaftNetwork<C>> quorate::RaftNetworkV2<Types<C>> for 
                 (self.entries_max, self.splits_left) = (hint.clamp(1, count - 1), SPLIT_REQUESTS);
                 Err(engine::NetworkError::new(&error).into())
             }
-            sent => sent.convert(),
+            Err(error) => Err(error.convert()),
+            Ok(response) => {
+                let response: message::AppendEntriesResponse<Types<C>> = response.convert();
+                Ok(response.into_append_result(prev, last))
+            }
         }
     }
 

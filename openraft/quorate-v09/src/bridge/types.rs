@@ -17,8 +17,7 @@ pub(crate) type EngineVote<NID> = quorate::Vote<Leader<NID>>;
 pub(crate) type EngineLogId<NID> = quorate::LogId<CommittedLeaderId<NID>>;
 type Payload<C> = quorate::EntryPayload<
     Command<<C as RaftTypeConfig>::D>,
-    <C as RaftTypeConfig>::NodeId,
-    <C as RaftTypeConfig>::Node,
+    quorate::Membership<<C as RaftTypeConfig>::NodeId, <C as RaftTypeConfig>::Node>,
 >;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +31,8 @@ impl<C: RaftTypeConfig> quorate::RaftTypeConfig for Types<C> {
     type Term = u64;
     type LeaderId = Leader<C::NodeId>;
     type Vote = EngineVote<C::NodeId>;
+    type Membership = quorate::Membership<C::NodeId, C::Node>;
+    type MembershipEdit = quorate::ChangeMembers<C::NodeId, C::Node>;
     type Payload = Payload<C>;
     type Entry = Entry<C>;
     type AsyncRuntime = Runtime<C::AsyncRuntime>;
@@ -83,10 +84,6 @@ impl<C: RaftTypeConfig> quorate::entry::RaftEntry for Entry<C> {
     fn log_id_parts(&self) -> (&Self::CommittedLeaderId, u64) {
         let log_id = self.0.get_log_id();
         (&log_id.leader_id, log_id.index)
-    }
-
-    fn set_log_id(&mut self, log_id: EngineLogId<C::NodeId>) {
-        self.0.set_log_id(&log_id.convert());
     }
 
     fn get_membership(&self) -> Option<quorate::Membership<C::NodeId, C::Node>> {

@@ -16,8 +16,8 @@ use crate::{
     Node, NodeId, RaftTypeConfig, Snapshot, SnapshotId, SnapshotMeta, StoredMembership, Vote,
 };
 
-type EngineStored<NID, N> = quorate::StoredMembership<CommittedLeaderId<NID>, NID, N>;
-type EngineMeta<NID, N> = quorate::SnapshotMeta<CommittedLeaderId<NID>, NID, N>;
+type EngineStored<NID, N> = quorate::StoredMembership<CommittedLeaderId<NID>, quorate::Membership<NID, N>>;
+type EngineMeta<NID, N> = quorate::SnapshotMeta<CommittedLeaderId<NID>, quorate::Membership<NID, N>>;
 pub(super) type EngineSnapshot<C> = quorate::type_config::alias::SnapshotOf<Types<C>, Named<C>>;
 
 /// The content of a snapshot, with the id that the engine's metadata lacks.
@@ -59,10 +59,8 @@ impl<NID: NodeId> Convert<Vote<NID>> for EngineVote<NID> {
 impl<NID: NodeId, N: Node> Convert<quorate::Membership<NID, N>> for Membership<NID, N> {
     fn convert(self) -> quorate::Membership<NID, N> {
         let Self { configs, nodes } = Self::new(self.configs, self.nodes);
-        let ids: Vec<NID> = nodes.keys().cloned().collect();
-        // The engine rejects an empty configuration here. Such a membership has no quorum, so its nodes do not matter.
-        quorate::Membership::new(configs.clone(), nodes)
-            .unwrap_or_else(|_| quorate::Membership::new_with_defaults(configs, ids))
+        #[expect(clippy::expect_used, reason = "an invariant of this crate")]
+        quorate::Membership::new(configs, nodes).expect("`new` has added a node for each voter")
     }
 }
 
@@ -86,7 +84,7 @@ impl<NID: NodeId, N: Node> Convert<StoredMembership<NID, N>> for EngineStored<NI
 }
 
 impl<NID: NodeId, N: Node> Convert<MembershipState<NID, N>>
-    for quorate::MembershipState<CommittedLeaderId<NID>, NID, N>
+    for quorate::MembershipState<CommittedLeaderId<NID>, quorate::Membership<NID, N>>
 {
     fn convert(self) -> MembershipState<NID, N> {
         let [committed, effective] = [self.committed(), self.effective()].map(|stored| {
@@ -177,13 +175,36 @@ impl<C: RaftTypeConfig> Convert<AppendEntriesRequest<C>> for engine::AppendEntri
     }
 }
 
+impl<C: RaftTypeConfig> Convert<engine::AppendEntriesResponse<Types<C>>>
+    for AppendEntriesResponse<C::NodeId>
+{
+    fn convert(self) -> engine::AppendEntriesResponse<Types<C>> {
+        match self {
+            Self::Success => engine::AppendEntriesResponse::Success,
+            Self::PartialSuccess(log_id) => engine::AppendEntriesResponse::PartialSuccess(log_id.convert()),
+            Self::Conflict => engine::AppendEntriesResponse::Conflict,
+            Self::HigherVote(vote) => engine::AppendEntriesResponse::HigherVote(vote.convert()),
+        }
+    }
+}
+
+/// The engine accepts all entries of a request, or none.
+pub(crate) fn append_response<C: RaftTypeConfig>(
+    result: engine::AppendResult<Types<C>>,
+) -> AppendEntriesResponse<C::NodeId> {
+    match result {
+        Ok(_) => AppendEntriesResponse::Success,
+        Err(engine::AppendError::Conflict { .. }) => AppendEntriesResponse::Conflict,
+        Err(engine::AppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote.convert()),
+    }
+}
+
 /// Implements the conversions of a message in both directions. `$to` is the type to convert to.
 macro_rules! both_ways {
-    ($($name:ident: |$message:ident, $from:ident, $to:ident| $body:expr;)*) => {$(
+    ($($name:ident: |$message:ident, $to:ident| $body:expr;)*) => {$(
         impl<C: RaftTypeConfig> Convert<engine::$name<Types<C>>> for $name<C::NodeId> {
             fn convert(self) -> engine::$name<Types<C>> {
-                #[allow(unused_imports)]
-                use {crate::raft::$name as $from, engine::$name as $to};
+                use engine::$name as $to;
                 let $message = self;
                 $body
             }
@@ -191,8 +212,7 @@ macro_rules! both_ways {
 
         impl<C: RaftTypeConfig> Convert<$name<C::NodeId>> for engine::$name<Types<C>> {
             fn convert(self) -> $name<C::NodeId> {
-                #[allow(unused_imports)]
-                use {crate::raft::$name as $to, engine::$name as $from};
+                use crate::raft::$name as $to;
                 let $message = self;
                 $body
             }
@@ -201,17 +221,11 @@ macro_rules! both_ways {
 }
 
 both_ways! {
-    AppendEntriesResponse: |response, From, To| match response {
-        From::Success => To::Success,
-        From::PartialSuccess(log_id) => To::PartialSuccess(log_id.convert()),
-        From::Conflict => To::Conflict,
-        From::HigherVote(vote) => To::HigherVote(vote.convert()),
-    };
-    VoteRequest: |request, From, To| To::new(request.vote.convert(), request.last_log_id.convert());
-    VoteResponse: |response, From, To| To {
+    VoteRequest: |request, To| To::new(request.vote.convert(), request.last_log_id.convert());
+    VoteResponse: |response, To| To {
         vote: response.vote.convert(),
         vote_granted: response.vote_granted,
         last_log_id: response.last_log_id.convert(),
     };
-    SnapshotResponse: |response, From, To| To::new(response.vote.convert());
+    SnapshotResponse: |response, To| To::new(response.vote.convert());
 }

@@ -33,6 +33,12 @@ impl<C: RaftTypeConfig> Trigger<'_, C> {
     }
 }
 
+/// In 0.9, elections need both switches. The engine's elections do not depend on its ticks.
+pub(super) struct ElectionSwitches {
+    pub(super) tick: bool,
+    pub(super) elect: bool,
+}
+
 /// Switches of a running node.
 pub struct RuntimeConfigHandle<'r, C: RaftTypeConfig> {
     raft: &'r Raft<C>,
@@ -42,6 +48,7 @@ impl<C: RaftTypeConfig> RuntimeConfigHandle<'_, C> {
     /// See [`Config::enable_tick`](crate::Config::enable_tick).
     pub fn tick(&self, enabled: bool) {
         self.raft.inner.engine.runtime_config().tick(enabled);
+        self.switch_elections(|switches| switches.tick = enabled);
     }
 
     /// See [`Config::enable_heartbeat`](crate::Config::enable_heartbeat).
@@ -51,7 +58,13 @@ impl<C: RaftTypeConfig> RuntimeConfigHandle<'_, C> {
 
     /// See [`Config::enable_elect`](crate::Config::enable_elect).
     pub fn elect(&self, enabled: bool) {
-        self.raft.inner.engine.runtime_config().elect(enabled);
+        self.switch_elections(|switches| switches.elect = enabled);
+    }
+
+    fn switch_elections(&self, change: impl FnOnce(&mut ElectionSwitches)) {
+        let mut switches = self.raft.inner.election_switches.lock();
+        change(&mut switches);
+        self.raft.inner.engine.runtime_config().elect(switches.tick && switches.elect);
     }
 }
 

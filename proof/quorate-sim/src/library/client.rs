@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use quorate::raft::linearizable_read::{Linearizer, ReadLogId};
+use quorate::raft::linearizable_read::Linearizer;
 use quorate::rt::nonpoison::Mutex;
 use quorate::sessions::RequestId;
 use quorate::{RaftState, ReadPolicy};
@@ -93,7 +93,7 @@ pub async fn answer<C: Types>(server: &Server<C>, message: &[u8]) -> Result<Byte
         Request::ReadAt { .. } if server.is_log_only => Answer::Elsewhere(None),
         Request::ReadAt { key, log_id } => {
             let floor = log_id.index + 1;
-            let linearizer = Linearizer::new(server.id, ReadLogId::from_log_id(log_id), None);
+            let linearizer = Linearizer::new(server.id, log_id, None, None);
             match linearizer.try_await_ready(&server.raft, Some(READY_MAX)).await {
                 Ok(Ok(_)) => Answer::Value(value(server, &key, floor)),
                 _ => Answer::Elsewhere(None),

@@ -12,8 +12,8 @@ use quorate::base::{BoxFuture, BoxStream};
 use quorate::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use quorate::network::RPCOption;
 use quorate::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate::type_config::alias::SnapshotOf;
 use quorate::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -23,6 +23,8 @@ use quorate_node::Member;
 use quorate_rt::{AsyncRuntime, Select2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use quorate::type_config::alias::LogIdOf;
 
 use crate::library::frames::Kind;
 use crate::library::net::{Broken, Channel, FrameRx, Net};
@@ -120,11 +122,10 @@ impl<C: Types> RaftNetworkV2<C> for Client<C> {
         &mut self,
         rpc: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         let mut parts = codec::write_append(rpc, usize::MAX).map_err(|error| unreadable(&error))?;
         let part = parts.pop().map(|part| part.bytes).unwrap_or_default();
-        let result: StreamAppendResult<C> = self.exchange(Kind::Append, &part, &option).await?;
-        Ok(result.into())
+        self.exchange(Kind::Append, &part, &option).await.map(from_wire)
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
@@ -170,7 +171,7 @@ impl<C: Types> RaftNetworkV2<C> for Client<C> {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<C>, RPCError<C>>>, RPCError<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + Send + Unpin + 'static,
     {
@@ -299,12 +300,11 @@ where
     }
 
     /// Reads the response in a frame. Returns `None` for a success of any part but the last of a request.
-    fn read(&mut self, frame: Result<Bytes, Broken>) -> Result<Option<StreamAppendResult<C>>, RPCError<C>> {
+    fn read(&mut self, frame: Result<Bytes, Broken>) -> Result<Option<AppendResult<C>>, RPCError<C>> {
         let failed = |broken| self.client.failed(broken, Kind::Append, self.ttl);
         let frame = frame.map_err(failed)?;
         let Some((Kind::Answer, message)) = frames::open(&frame) else { return Err(failed(Broken::Reset)) };
-        let answer: StreamAppendResult<C> =
-            codec::read_value(&message).map_err(|error| unreadable(&error))?;
+        let answer = from_wire::<C>(codec::read_value(&message).map_err(|error| unreadable(&error))?);
         let part =
             self.sent.pop_front().ok_or_else(|| self.client.failed(Broken::Reset, Kind::Append, self.ttl))?;
         let goes_on = !part.is_final && matches!(&answer, Ok(log_id) if *log_id == part.last_log_id);
@@ -317,7 +317,7 @@ where
     C: Types,
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
 {
-    type Item = Result<StreamAppendResult<C>, RPCError<C>>;
+    type Item = Result<AppendResult<C>, RPCError<C>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
@@ -348,5 +348,26 @@ where
                 }
             }
         }
+    }
+}
+
+/// An append result in a form that can be serialized, and the ids in its hint.
+type WireResult<C> = (StreamAppendResult<C>, Option<Vec<LogIdOf<C>>>);
+
+pub(super) fn to_wire<C: Types>(result: AppendResult<C>) -> WireResult<C> {
+    match result {
+        Err(AppendError::Conflict { log_id, hint }) => {
+            (Err(StreamAppendError::Conflict(log_id)), hint.map(|hint| hint.log_ids))
+        }
+        result => (result.map_err(StreamAppendError::from), None),
+    }
+}
+
+fn from_wire<C: Types>((result, hinted): WireResult<C>) -> AppendResult<C> {
+    match result {
+        Err(StreamAppendError::Conflict(log_id)) => {
+            Err(AppendError::Conflict { log_id, hint: hinted.map(ConflictHint::new) })
+        }
+        result => result.map_err(AppendError::from),
     }
 }

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use quorate::Snapshot;
-use quorate::raft::StreamAppendResult;
 use quorate_grpc::testing::{SnapshotAnswer, SnapshotPart};
 use quorate_grpc::{SnapshotFiles, SnapshotSink, testing as codec};
 use quorate_log::sim_disk::SimDisk;
@@ -16,6 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::library::frames::Kind;
 use crate::library::net::{Broken, Channel, FrameRx, Net};
+use crate::library::network::to_wire;
 use crate::library::observer::Watch;
 use crate::library::types::{Raft, Shared, Snapshots, Types};
 use crate::library::watched::WatchedState;
@@ -119,11 +119,7 @@ impl<C: Types> Server<C> {
             }
             Kind::Append => {
                 let request = codec::read_append::<C>(message).map_err(unreadable)?;
-                let prev = request.prev_log_id.clone();
-                let last = request.entries.last().map(|entry| entry.log_id.clone()).or_else(|| prev.clone());
-                let answer = raft.append_entries(request).await.map_err(|_| Broken::Reset)?;
-                let answer: StreamAppendResult<C> = answer.into_stream_result(prev, last);
-                written(&answer)
+                written(&to_wire(raft.append_entries(request).await.map_err(|_| Broken::Reset)?))
             }
             Kind::Transfer => {
                 let request = codec::read_value(message).map_err(unreadable)?;
@@ -167,7 +163,7 @@ async fn appends<C: Types>(
     let requests = stream::iter([first]).chain(rest);
     let mut answers = Box::pin(server.raft.stream_append(Box::pin(requests)));
     while let Some(answer) = answers.next().await {
-        let answer: StreamAppendResult<C> = answer.map_err(|_| Broken::Reset)?;
+        let answer = to_wire(answer.map_err(|_| Broken::Reset)?);
         net.send(down, frames::seal(Kind::Answer, &written(&answer)?));
     }
     Ok(())

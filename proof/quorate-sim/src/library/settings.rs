@@ -259,8 +259,8 @@ pub fn config(rng: &mut SeededRng) -> Config {
         max_in_snapshot_log_to_keep: rng.below(40),
         purge_batch_size: 1 + rng.below(4),
         api_channel_size: Some(1 + now_and_then(rng, 4, 4, 1_000)),
-        api_batch_capacity: 1 + rng.below(100),
-        api_batch_linger_ms: if rng.chance(1, 8) { rng.below(5) } else { 0 },
+        api_batch_capacity: Some(1 + rng.below(100)),
+        api_batch_linger_ms: rng.chance(1, 8).then(|| rng.below(5)),
         state_machine_channel_size: Some(1 + rng.below(100)),
         enable_leader_restore: Some(rng.chance(1, 2)),
         removed_leader_step_down: match rng.below(4) {
@@ -268,7 +268,7 @@ pub fn config(rng: &mut SeededRng) -> Config {
             _ => StepDownPolicy::After(100 + rng.below(300)),
         },
         enable_pre_vote: Some(rng.chance(1, 2)),
-        backoff: format!("{}ms", 10 + rng.below(200)),
+        backoff: Some(format!("{}ms", 10 + rng.below(200))),
         ..Config::default()
     }
 }

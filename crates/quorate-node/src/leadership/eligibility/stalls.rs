@@ -84,7 +84,7 @@ impl Eligibility {
 
     /// Whether another voter reaches a quorum of voters whose disks work.
     async fn others_can_elect(&self) -> bool {
-        let members = self.local.raft().server_metrics().borrow_watched().membership_config.clone();
+        let members = self.local.raft().role_metrics().borrow_watched().membership_config.clone();
         let (quorums, within) = (Quorums::of(members.membership()), self.local.timeouts().election_max);
         let could_win = async |id: NodeId| {
             let voter = (id, members.get_node(&id)?);

@@ -61,10 +61,6 @@ impl<L: RaftCommittedLeaderId> RaftEntry for NodeEntry<L> {
         self.fields.log_id_parts()
     }
 
-    fn set_log_id(&mut self, log_id: LogId<L>) {
-        (self.fields.log_id, self.bytes) = (log_id, None);
-    }
-
     fn get_membership(&self) -> Option<Membership<NodeId, Member>> {
         self.fields.get_membership()
     }
@@ -195,16 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn the_command_shares_the_bytes_of_the_log_until_the_entry_changes() {
+    fn the_command_shares_the_bytes_of_the_log() {
         let bytes = encoded("a command");
-        let mut entry = EntryCodec::decode_shared(&bytes).unwrap();
+        let entry = EntryCodec::decode_shared(&bytes).unwrap();
         let EntryPayload::Normal(command) = &entry.payload else { panic!("{entry}") };
         assert_eq!(command.payload.as_ptr_range().end, bytes.as_ptr_range().end);
         assert_eq!(EntryCodec::entry_size(&entry), bytes.len() as u64);
-
-        entry.set_log_id(log_id(8));
-        let mut written = Vec::new();
-        EntryCodec::encode_entry(&entry, &mut written).unwrap();
-        assert_eq!(EntryCodec::decode_entry(&written).unwrap().log_id, log_id(8));
     }
 }

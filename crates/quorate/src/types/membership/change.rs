@@ -1,10 +1,12 @@
 //! Changes of the default membership.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt;
 use std::fmt::{Display, Formatter};
 
-use crate::membership::Membership;
+use crate::errors::{MembershipError, UnprovenReadWriteIntersection};
+use crate::membership::{Membership, RaftMembershipEdit, RaftMembershipEditOps};
 use crate::types::display::{DisplayList, comma_separated};
 use crate::types::node::{Node, NodeId};
 use crate::types::rule::Rule;
@@ -34,8 +36,29 @@ pub enum ChangeMembers<NID: NodeId, N: Node> {
 }
 
 impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
+    /// Returns the goal of this change if `rule` names its voters and their quorums.
+    pub(crate) fn apply_with_rule(
+        self,
+        now: &Membership<NID, N>,
+        rule: Rule<NID>,
+        retain: bool,
+    ) -> Membership<NID, N> {
+        let (_, nodes) = self.applied_to(now);
+        now.goal(rule, nodes, retain)
+    }
+
+    fn edits_voters(&self) -> bool {
+        match self {
+            Self::AddNodes(_) | Self::SetNodes(_) | Self::RemoveNodes(_) | Self::ReplaceAllNodes(_) => false,
+            Self::AddVoterIds(_) | Self::AddVoters(_) | Self::RemoveVoters(_) | Self::ReplaceAllVoters(_) => {
+                true
+            }
+            Self::Batch(edits) => edits.iter().any(Self::edits_voters),
+        }
+    }
+
     /// The voters of the last configuration, and all nodes, after this change.
-    pub(crate) fn applied_to(self, current: &Membership<NID, N>) -> (BTreeSet<NID>, BTreeMap<NID, N>) {
+    fn applied_to(self, current: &Membership<NID, N>) -> (BTreeSet<NID>, BTreeMap<NID, N>) {
         let mut voters = current.rules().last().map(|rule| rule.voters()).unwrap_or_default();
         let mut nodes = current.nodes.clone();
         self.edit(&mut voters, &mut nodes);
@@ -64,21 +87,50 @@ impl<NID: NodeId, N: Node> ChangeMembers<NID, N> {
     }
 }
 
+impl<NID: NodeId, N: Node> RaftMembershipEdit<Membership<NID, N>> for ChangeMembers<NID, N> {
+    type Error = Infallible;
+
+    /// Voters with a [rule](crate::rule) keep it. Other voters need a new one, from
+    /// [`with_rule`](crate::raft::ChangeMembershipRequest::with_rule): a majority would give up what the rule guarantees.
+    fn apply(
+        self,
+        now: &Membership<NID, N>,
+        retain: bool,
+    ) -> Result<Membership<NID, N>, MembershipError<NID, Self::Error>> {
+        let keeps_voters = !self.edits_voters();
+        let (voters, nodes) = self.applied_to(now);
+        if keeps_voters {
+            // A joint membership stays joint.
+            return Ok(Membership::from_rules(now.rules(), nodes));
+        }
+
+        let rule = match now.rules().last() {
+            Some(rule @ Rule::Thresholds(_)) if rule.voters() == voters => rule,
+            Some(rule @ Rule::Thresholds(_)) => {
+                let membership = format!(
+                    "the voters {voters:?} have no quorum rule yet, and the present rule is {rule}; name theirs with \
+                     `ChangeMembershipRequest::with_rule`"
+                );
+                return Err(UnprovenReadWriteIntersection { membership }.into());
+            }
+            _ => Rule::Majority(voters),
+        };
+        Ok(now.goal(rule, nodes, retain))
+    }
+}
+
+impl<NID: NodeId, N: Node> RaftMembershipEditOps<Membership<NID, N>> for ChangeMembers<NID, N> {
+    fn add_learner(id: NID, node: N) -> Self {
+        Self::AddNodes([(id, node)].into())
+    }
+}
+
 impl<NID: NodeId, N: Node> Membership<NID, N> {
     /// The uniform membership that follows this one. With `retain`, removed voters become learners.
-    pub(crate) fn goal(&self, rule: Rule<NID>, mut nodes: BTreeMap<NID, N>, retain: bool) -> Self {
+    fn goal(&self, rule: Rule<NID>, mut nodes: BTreeMap<NID, N>, retain: bool) -> Self {
         let voters = rule.voters();
         nodes.retain(|id, _| retain || voters.contains(id) || !self.is_voter(id));
         Self::from_rules([rule], nodes)
-    }
-
-    /// The joint membership of `rules`, which are configurations of this one, and `goal`. Their voters stay nodes until it ends.
-    pub(crate) fn joint(&self, rules: impl IntoIterator<Item = Rule<NID>>, goal: &Self) -> Self {
-        let mut joint = Self::from_rules(rules.into_iter().chain(goal.rules()), goal.nodes.clone());
-        let mut voters = self.nodes.clone();
-        voters.retain(|id, _| joint.is_voter(id));
-        add_missing(&mut joint.nodes, voters);
-        joint
     }
 }
 
@@ -121,13 +173,16 @@ impl<NID: NodeId, N: Node> Display for ChangeMembers<NID, N> {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "tokio-rt"))]
 mod tests {
     use super::*;
-    use crate::errors::{ChangeMembershipError, EmptyMembership, LearnerNotFound};
+    use crate::errors::{EmptyMembership, LearnerNotFound};
+    use crate::membership::plan::Plan;
+    use crate::type_config::alias::ChangeMembershipErrorOf;
+    use crate::types::requests::ChangeMembershipRequest;
 
     type Change = ChangeMembers<u64, char>;
-    type Error = ChangeMembershipError<u64, u64>;
+    type Error = ChangeMembershipErrorOf<Types>;
 
     fn ids(ids: &[u64]) -> BTreeSet<u64> {
         ids.iter().copied().collect()
@@ -143,16 +198,21 @@ mod tests {
         Membership::from_parts(configs, nodes(&[1, 2, 3, 4]))
     }
 
-    /// The first membership that a change writes.
+    crate::declare_raft_types!(Types: Node = char);
+
+    /// The first membership that a change writes on its way through a joint membership.
     fn next(
         current: &Membership<u64, char>,
         change: Change,
         rule: Option<Rule<u64>>,
         retain: bool,
     ) -> Result<Membership<u64, char>, Error> {
-        let (joint, goal) = change.steps(current, rule, retain)?;
-        goal.ensure_valid()?;
-        Ok(joint.unwrap_or(goal))
+        let mut request = ChangeMembershipRequest::<Types>::new(change, retain).through_joint();
+        if let Some(rule) = rule {
+            request = request.with_rule(rule);
+        }
+        let Plan { joint, goal } = request.change.plan(current)?;
+        Ok(joint.unwrap_or(goal).membership)
     }
 
     /// The voter configurations and the node ids of the next membership.
@@ -171,7 +231,7 @@ mod tests {
         assert_eq!(voters(&[&[1, 2]], [3]), [vec![1, 2], vec![3]]);
         assert_eq!(voters(&[&[1, 2], &[3]], [3]), [vec![3]]);
         assert_eq!(voters(&[&[1, 2], &[2]], [1, 2]), [vec![1, 2]]);
-        assert_eq!(voters(&[&[1], &[2]], [3]), [vec![2], vec![3]]);
+        assert_eq!(voters(&[&[1], &[2]], [3]), [vec![1], vec![2], vec![3]]);
         assert_eq!(voters(&[&[1, 2], &[3]], Change::AddVoterIds(ids(&[]))), [vec![3]]);
         assert_eq!(voters(&[&[1, 2]], [2, 1]), [vec![1, 2]]);
     }
@@ -228,9 +288,8 @@ mod tests {
     #[test]
     fn learners_are_never_dropped_by_a_change_of_voters() {
         assert_eq!(step(&[&[1], &[2]], Change::from([2]), false).unwrap(), (vec![vec![2]], vec![2, 3, 4]));
-        // From one joint membership to another, nodes that are no longer in any configuration are removed.
         let moved = step(&[&[1], &[2]], Change::from([3]), false).unwrap();
-        assert_eq!(moved, (vec![vec![2], vec![3]], vec![2, 3, 4]));
+        assert_eq!(moved, (vec![vec![1], vec![2], vec![3]], vec![1, 2, 3, 4]));
     }
 
     #[test]
@@ -243,9 +302,9 @@ mod tests {
         assert_eq!(node(Change::AddNodes(other.clone())), 'n');
         assert_eq!(node(Change::AddVoters(other.clone())), 'n');
         assert_eq!(node(Change::SetNodes(other.clone())), 'o');
-        // The joint membership still needs a voter that leaves.
+        // The joint membership still needs a voter that leaves. That voter keeps its data.
         let leaves = Change::Batch(vec![Change::SetNodes(other), Change::from([2])]);
-        assert_eq!(next(&membership(&[&[1, 2]]), leaves, None, false).unwrap().get_node(&1), Some(&'o'));
+        assert_eq!(next(&membership(&[&[1, 2]]), leaves, None, false).unwrap().get_node(&1), Some(&'n'));
     }
 
     #[test]
@@ -270,14 +329,17 @@ mod tests {
         let joint = change(&plain, nothing(), Some(copies(3, &[1, 2, 3]))).unwrap();
         assert_eq!(rules(&joint), [Rule::Majority(ids(&[1, 2, 3])), copies(3, &[1, 2, 3])]);
         assert_eq!(*joint.get_joint_config(), [ids(&[1, 2, 3]), ids(&[])], "no majority of these is counted");
-        let ruled = change(&joint, nothing(), None).unwrap();
+        let ruled = change(&joint, [1, 2, 3].into(), None).unwrap();
         assert_eq!(rules(&ruled), [copies(3, &[1, 2, 3])]);
-        assert_eq!((ruled.voter_ids().collect::<Vec<_>>(), ruled.learner_ids().count()), (vec![1, 2, 3], 1));
+        assert_eq!(
+            (ruled.voter_ids().collect::<Vec<_>>(), ruled.non_write_voter_ids().count()),
+            (vec![1, 2, 3], 1)
+        );
         assert_eq!(ruled.to_string(), "{voters:[3 of (1, 2, 3) {1:'n',2:'n',3:'n'}], learners:[4:'n']}");
 
         let learners = change(&ruled, Change::AddNodes(nodes(&[5])), None).unwrap();
         assert_eq!(rules(&learners), rules(&ruled));
-        let Err(Error::UnsupportedMembershipTransition(_)) = change(&ruled, [1, 2].into(), None) else {
+        let Err(Error::UnprovenReadWriteIntersection(_)) = change(&ruled, [1, 2].into(), None) else {
             panic!("other voters need another rule")
         };
         let back = change(&ruled, nothing(), Some(Rule::Majority(ids(&[1, 2])))).unwrap();

@@ -1,7 +1,7 @@
 //! How a membership is serialized: its configurations and nodes, followed by its rules, if it has any.
 //!
-//! Without rules, this is the form of all earlier versions. With rules, a configuration is empty, which it never is
-//! otherwise. Earlier versions ignore the rules or fail to read them, and find no quorum in an empty configuration.
+//! Without rules, this is the form of openraft. With rules, a configuration is empty, which it never is in a log
+//! otherwise. openraft ignores the rules or fails to read them, and finds no quorum in an empty configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,17 +13,16 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::interface::HAS_RULES;
 use crate::types::membership::Membership;
 use crate::types::node::{Node, NodeId};
 use crate::types::rule::Thresholds;
 
 const NAME: &str = "Membership";
-const FIELDS: &[&str] = if HAS_RULES { &["configs", "nodes", "rules"] } else { &["configs", "nodes"] };
+const FIELDS: &[&str] = &["configs", "nodes", "rules"];
 
 /// Whether rules follow the nodes. Formats without field names cannot tell otherwise.
 fn has_rules<NID>(configs: &[BTreeSet<NID>]) -> bool {
-    HAS_RULES && configs.iter().any(BTreeSet::is_empty)
+    configs.iter().any(BTreeSet::is_empty)
 }
 
 impl<NID: NodeId, N: Node> Serialize for Membership<NID, N> {
@@ -43,14 +42,7 @@ impl<'de, NID: NodeId, N: Node> Deserialize<'de> for Membership<NID, N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let membership: Self =
             deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))?;
-        if !HAS_RULES {
-            if !membership.rules.is_empty() {
-                return Err(D::Error::custom(
-                    "the membership has a quorum rule, which only the package `quorate` reads",
-                ));
-            }
-            membership.ensure_voters_are_nodes().map_err(D::Error::custom)?;
-        }
+        membership.ensure_voters_are_nodes().map_err(D::Error::custom)?;
         Ok(membership)
     }
 }
