@@ -75,8 +75,8 @@ const TABLE: &[(&str, &[Behavior], Cases)] = &[
 /// The differences that Quorate keeps because they are safer, and the versions in which they show.
 const DELIBERATE: &[(&[Version], &str)] = &[
     // After a dropped callback, it is unknown whether the entries are durable.
-    (BOTH_010, "flush Panics on the leader in Steady: {LeaderChanges, NodeStops, LagsAfter}"),
-    (BOTH_010, "flush Panics on the follower in Steady: {NodeStops, LagsAfter}"),
+    (V010, "flush Panics on the leader in Steady: {LeaderChanges, NodeStops, LagsAfter}"),
+    (V010, "flush Panics on the follower in Steady: {NodeStops, LagsAfter}"),
     // A node with a broken state machine only appears to work. It stops, so that the operator sees the fault.
     (EVERY, "build_snapshot Panics on the leader in Compaction: {LeaderChanges, NodeStops, LagsAfter}"),
     (EVERY, "build_snapshot Panics on the follower in Compaction: {NodeStops, LagsAfter}"),
@@ -98,9 +98,9 @@ const DELIBERATE: &[(&[Version], &str)] = &[
     (V09, "append_entries Panics toward the follower in Steady: {LeaderChanges}"),
 ];
 
-const EVERY: &[Version] = &[Version::V09, Version::Alpha37, Version::V010];
+const EVERY: &[Version] = &[Version::V09, Version::V010];
 const V09: &[Version] = &[Version::V09];
-const BOTH_010: &[Version] = &[Version::Alpha37, Version::V010];
+const V010: &[Version] = &[Version::V010];
 
 /// Prints the table. Panics unless the rows in which Quorate does worse are exactly the listed ones.
 pub fn compare(version: Version) {

@@ -1,10 +1,10 @@
 //! Runs clusters in which some members use openraft and others Quorate.
 //!
-//! The application in `v09` is compiled twice, on openraft 0.9 and on `quorate-v09`; the one in `v010` on openraft 0.10 and
-//! on `quorate`. Members share nothing but bytes: messages, and disks that outlive them. All run on one thread and on tokio's
-//! paused clock, and a seed decides everything that happens.
+//! The application in `v09` is compiled twice, on openraft 0.9 and on `quorate-v09`. The one in `v010` is compiled four times: on
+//! openraft 0.10.2 and on `quorate-v010`, each with the default membership and with that of `weighted.rs`.
 //!
-//! `../mixed-v010` compiles most of these modules too.
+//! Members share nothing but bytes: messages, and disks that outlive them. All run on one thread and on tokio's paused clock, and a
+//! seed decides everything that happens.
 
 #![allow(clippy::duplicate_mod, reason = "one source on two libraries is the purpose")]
 
@@ -31,27 +31,15 @@ pub use comparison::compare;
 pub use run::{Outcome, Story, run};
 pub use settings::{Library, Risk, Settings, Version};
 
-/// Debug assertions of openraft that also fail in clusters without Quorate.
-const ASSERTIONS_OF_OPENRAFT: [&str; 5] = [
-    // A leader that has removed itself gets another change of the membership.
-    "update_effective_membership",
-    // In 0.10, the log is purged or truncated while a stream reads it.
-    "before the first entry",
-    "reversed range",
-    // In 0.10, a snapshot arrives during a purge.
-    "purge_upto",
-    // In 0.10, a snapshot ends before the follower's log, since the leader has missed an acknowledgement.
-    "< new_submitted",
-];
-
 /// Starts the application on the library of the disk's process.
 async fn start(disk: disk::Disk) -> member::Started {
     match (disk.process.world.settings.version, disk.process.library) {
         (Version::V09, Library::Openraft) => openraft_09::app::start(disk).await,
         (Version::V09, Library::Quorate) => quorate_09::app::start(disk).await,
-        (Version::Alpha37, Library::Openraft) => openraft_010::app::start(disk).await,
-        (Version::Alpha37, Library::Quorate) => quorate_010::app::start(disk).await,
-        (version, _) => unreachable!("`../mixed-v010` runs {version:?}"),
+        (Version::V010, Library::Openraft) => openraft_010::app::start(disk).await,
+        (Version::V010, Library::Quorate) => quorate_010::app::start(disk).await,
+        (Version::V010Weighted, Library::Openraft) => openraft_weighted::app::start(disk).await,
+        (Version::V010Weighted, Library::Quorate) => quorate_weighted::app::start(disk).await,
     }
 }
 
@@ -78,19 +66,41 @@ mod quorate_09 {
 #[path = "v010"]
 mod openraft_010 {
     use {openraft_rt as rt, openraft010 as openraft};
+    type Membership = openraft::Membership<u64, openraft::BasicNode>;
     pub(crate) mod app;
-    #[path = "alpha37.rs"]
-    mod interface;
     mod runtime;
+    #[cfg(test)]
+    pub(crate) mod samples;
     mod store;
 }
 
 #[path = "v010"]
 mod quorate_010 {
-    use {quorate as openraft, quorate_rt as rt};
+    use {quorate_rt as rt, quorate_v010 as openraft};
+    type Membership = openraft::Membership<u64, openraft::BasicNode>;
     pub(crate) mod app;
-    #[path = "alpha37.rs"]
-    mod interface;
+    mod runtime;
+    #[cfg(test)]
+    pub(crate) mod samples;
+    mod store;
+}
+
+#[path = "v010"]
+mod openraft_weighted {
+    use {openraft_rt as rt, openraft010 as openraft};
+    type Membership = weighted::Weighted;
+    pub(crate) mod app;
     mod runtime;
     mod store;
+    mod weighted;
+}
+
+#[path = "v010"]
+mod quorate_weighted {
+    use {quorate_rt as rt, quorate_v010 as openraft};
+    type Membership = weighted::Weighted;
+    pub(crate) mod app;
+    mod runtime;
+    mod store;
+    mod weighted;
 }

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::settings::{Library, Settings};
 use crate::wire::Weather;
 use crate::world::{World, digest};
-use crate::{ASSERTIONS_OF_OPENRAFT, clients, faults};
+use crate::{clients, faults};
 
 const CLIENTS: u64 = 3;
 const STEPS: u64 = 30;
@@ -94,8 +94,10 @@ fn is_in_openraft(panic: &str) -> bool {
     panic.contains("openraft-0.")
 }
 
+/// A debug assertion of openraft 0.9 also fails in clusters without Quorate, when a leader that has removed itself gets another
+/// change of the membership.
 fn is_fault_of_openraft(panic: &str) -> bool {
-    is_in_openraft(panic) && ASSERTIONS_OF_OPENRAFT.iter().any(|text| panic.contains(text))
+    panic.contains("openraft-0.9.") && panic.contains("update_effective_membership")
 }
 
 /// A seed for a library's random number generator.

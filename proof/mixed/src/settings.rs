@@ -9,8 +9,6 @@ use serde::de::DeserializeOwned;
 pub enum Version {
     /// openraft 0.9.26 and `quorate-v09`.
     V09,
-    /// openraft 0.10.0-alpha.37 and `quorate`.
-    Alpha37,
     /// openraft 0.10.2 and `quorate-v010`.
     V010,
     /// The same libraries, with the application's own type of membership.
@@ -44,7 +42,7 @@ pub enum Risk {
     EarlyFlush,
     /// In 0.10, reads rely on the leader's lease.
     LeaseReads,
-    /// In alpha.37, `enable_leader_restore` keeps its default. In 0.9, clients read from openraft right after its start.
+    /// In 0.9, clients read from openraft right after its start.
     LeaderRestore,
 }
 
@@ -69,7 +67,6 @@ pub struct Settings {
     pub(crate) snapshot_every: u64,
     pub(crate) entries_kept: u64,
     pub(crate) payload_entries_max: u64,
-    #[allow(dead_code, reason = "only 0.9 sends chunks")]
     pub(crate) chunk_bytes: u64,
     pub(crate) pre_vote: bool,
     /// Whether the network of 0.10 has streams of its own, with many requests in flight.

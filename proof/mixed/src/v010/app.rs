@@ -1,5 +1,4 @@
-//! The application for 0.10: its network, and its calls of `Raft`. The module `interface` has what differs between
-//! alpha.37 and 0.10.2.
+//! The application for 0.10: its network, and its calls of `Raft`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,23 +10,23 @@ use futures_util::stream::{BoxStream, Stream, StreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::interface::{self, AppendResponse, StreamResponse, Types, from_wire, to_wire};
 use super::openraft::async_runtime::WatchReceiver;
 use super::openraft::errors::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
 #[cfg(not(feature = "single-term-leader"))]
-pub(super) use super::openraft::impls::leader_id_adv::LeaderId;
+use super::openraft::impls::leader_id_adv::LeaderId;
 #[cfg(feature = "single-term-leader")]
-pub(super) use super::openraft::impls::leader_id_std::LeaderId;
+use super::openraft::impls::leader_id_std::LeaderId;
 use super::openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use super::openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, StreamAppendError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use super::openraft::type_config::alias::VoteOf;
+use super::openraft::type_config::alias::{LogIdOf, VoteOf};
 use super::openraft::{
-    BasicNode, ChangeMembers, Config, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy, SnapshotPolicy,
+    BasicNode, ChangeMembers, Config, LinearizerOption, Raft, RaftNetworkFactory, RaftNetworkV2, ReadPolicy,
+    SnapshotPolicy,
 };
 use super::rt::deterministic_rng::DeterministicRng;
 use super::runtime::Blockable;
@@ -37,6 +36,11 @@ use crate::member::{Member, Order, Process, Put, Rpc, Started, View};
 use crate::run::random;
 use crate::settings::Risk;
 use crate::wire::Link;
+
+super::openraft::declare_raft_types!(
+    pub(crate) Types: D = Put, R = Option<u64>, Node = BasicNode, LeaderId = LeaderId<u64, u64>, AsyncRuntime = Seeded,
+    Membership = super::Membership
+);
 
 pub(super) type Seeded = DeterministicRng<Blockable>;
 
@@ -54,8 +58,10 @@ pub(crate) async fn start(disk: Disk) -> Started {
         max_in_snapshot_log_to_keep: settings.entries_kept,
         max_payload_entries: settings.payload_entries_max,
         enable_pre_vote: Some(settings.pre_vote),
-        enable_leader_restore: Some(settings.leader_restore || settings.takes(Risk::LeaderRestore)),
-        ..interface::config(settings)
+        enable_leader_restore: Some(settings.leader_restore),
+        enable_local_lease_read: Some(true),
+        enable_relaxed_read: Some(settings.relaxed_reads),
+        ..Config::default()
     };
     let config = Arc::new(config.validate()?);
     let raft = seeded(Raft::new(process.id, config, process, disk.clone(), disk.clone())).await?;
@@ -101,7 +107,11 @@ impl Member for App {
     fn confirm_read(&self) -> BoxFuture<'_, Option<u64>> {
         let leased = self.disk.process.world.settings.takes(Risk::LeaseReads);
         let policy = if leased { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
-        seeded(interface::confirm_read(&self.raft, policy))
+        let option = LinearizerOption::from(policy).with_relaxed(true);
+        seeded(async move {
+            let linearizer = self.raft.get_local_read_linearizer(option).await.ok()?;
+            Some(linearizer.await_ready(&self.raft).await.ok()?.read_log_id().index())
+        })
     }
 
     fn obey(&self, order: Order) -> BoxFuture<'_, bool> {
@@ -170,7 +180,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Answer<AppendResponse> {
+    ) -> Answer<AppendResult<Types>> {
         hook(self, "append_entries").await?;
         call(self, Rpc::Append, request, option).await.map(|answer| from_wire(self, answer))
     }
@@ -179,7 +189,7 @@ impl RaftNetworkV2<Types> for Link {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<StreamResponse>>>>
+    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -254,4 +264,30 @@ fn flatten<T>(link: &Link, answer: io::Result<Result<T, impl Error + 'static>>) 
         Err(error) if link.from.world.percent(30) => Err(Unreachable::new(&error).into()),
         Err(error) => Err(NetworkError::new(&error).into()),
     }
+}
+
+/// `AppendResult` has no serde. Its error travels as a `StreamAppendError` and the log ids of the hint.
+type WireResponse = Result<Option<LogIdOf<Types>>, (StreamAppendError<Types>, Option<Vec<LogIdOf<Types>>>)>;
+
+fn to_wire(response: AppendResult<Types>) -> WireResponse {
+    response.map_err(|error| match error {
+        AppendError::Conflict { log_id, hint } => {
+            (StreamAppendError::Conflict(log_id), hint.map(|hint| hint.log_ids))
+        }
+        error => (error.into(), None),
+    })
+}
+
+/// Drops some hints, as a transport may.
+fn from_wire(link: &Link, response: WireResponse) -> AppendResult<Types> {
+    let world = &link.from.world;
+    response.map_err(|error| match error {
+        (StreamAppendError::Conflict(log_id), Some(log_ids)) if world.percent(80) => {
+            if world.running(link.to).is_some_and(|peer| peer.process.library != link.from.library) {
+                link.from.count("hints of the other");
+            }
+            AppendError::Conflict { log_id, hint: Some(ConflictHint::new(log_ids)) }
+        }
+        (error, _) => error.into(),
+    })
 }

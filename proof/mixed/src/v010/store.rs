@@ -5,7 +5,7 @@ use std::ops::RangeBounds;
 
 use futures_util::{Stream, StreamExt};
 
-use super::interface::Types;
+use super::app::Types;
 use super::openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use super::openraft::type_config::alias::{
     EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,

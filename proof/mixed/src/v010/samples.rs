@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Membership;
-use super::interface::Types;
+use super::app::Types;
 use super::openraft::errors::*;
 use super::openraft::membership::{NodeRole, RaftMembership, RaftMembershipEdit};
 use super::openraft::metrics::{RaftDataMetrics, RaftServerMetrics, ReplicationWaitError, WaitError};
