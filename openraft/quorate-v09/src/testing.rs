@@ -77,7 +77,7 @@ where
         let failed = |error| {
             quorate::StorageError::from_io_error(
                 quorate::ErrorSubject::Store,
-                ErrorVerb::Write,
+                quorate::ErrorVerb::Write,
                 io_error(error),
             )
         };

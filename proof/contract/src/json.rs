@@ -65,18 +65,7 @@ impl Family {
 
     /// The public items of each crate that replaces one of openraft, without impls. Other crates have types of the same names.
     pub(crate) fn surfaces(&self) -> Result<Vec<Surface>, String> {
-        let names = [
-            "quorate",
-            "quorate_legacy",
-            "quorate_memstore",
-            "quorate_multi",
-            "quorate_rt",
-            "quorate_rt_tokio",
-            "quorate_v010",
-            "quorate_v010_legacy",
-            "quorate_v010_memstore",
-            "quorate_v010_multi",
-        ];
+        let names = ["quorate", "quorate_rt", "quorate_rt_tokio"];
         let names = names.into_iter().filter(|name| self.crates.contains_key(*name));
         names.map(|name| Ok(self.walk(name, name)?.surface)).collect()
     }

@@ -1,4 +1,4 @@
-//! The command behind `cargo xtask contract`: checks that our crates have every public item of openraft that the contract lists.
+//! The command behind `cargo xtask contract`: checks that our crates have every public item of openraft 0.10.2.
 //! `v09.rs` does the same for openraft 0.9.
 //!
 //! `lists/` contains one public item per line. A line that begins with `+` applies only with all features, one with `-`
@@ -51,34 +51,20 @@ enum Build {
     All,
     /// The interface of openraft 0.9, and the crates that it re-exports from. Its types have the names of the library's.
     V09,
-    /// The interface of openraft 0.10.2 with its default features.
-    V010Default,
-    /// That interface with the features of `All`.
-    V010All,
 }
 
 impl Build {
     const fn packages(self) -> &'static [&'static str] {
         match self {
-            Build::Default => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
+            Build::Default | Build::All => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
             Build::V09 => &["quorate", "quorate-core", "quorate-legacy", "quorate-macros", "quorate-v09"],
-            Build::V010Default => &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"],
-            Build::V010All => &["quorate-core", "quorate-rt", "quorate-rt-tokio", "quorate-v010"],
-            Build::All => &["quorate", "quorate-core", "quorate-rt", "quorate-rt-tokio"],
         }
     }
 
     /// The features of these crates besides the default ones.
     const fn features(self) -> &'static [&'static str] {
         match self {
-            Build::Default | Build::V010Default => &[],
-            Build::V010All => &[
-                "quorate-v010/compat",
-                "quorate-v010/metrics-logids",
-                "quorate-v010/runtime-stats",
-                "quorate-v010/serde",
-                "quorate-v010/type-alias",
-            ],
+            Build::Default => &[],
             Build::V09 => &["quorate-v09/compat"],
             Build::All => &[
                 "quorate/compat-07",
@@ -92,24 +78,15 @@ impl Build {
     }
 }
 
-/// The lists of openraft 0.10.0-alpha.37, and those of 0.10.2. Each version has its own type aliases.
-const VERSIONS: [[Pair; 4]; 2] = [
-    [
-        library("openraft, default features", "openraft", "quorate", Build::Default),
-        library("openraft, all features", "openraft", "quorate", Build::All),
-        runtime("openraft-rt", "openraft_rt", "quorate-rt"),
-        runtime("openraft-rt-tokio", "openraft_rt_tokio", "quorate-rt-tokio"),
-    ],
-    [
-        library("openraft 0.10.2, default features", "openraft-0.10.2", "quorate-v010", Build::V010Default),
-        library("openraft 0.10.2, all features", "openraft-0.10.2", "quorate-v010", Build::V010All),
-        runtime("openraft-rt-0.10.2", "openraft_rt", "quorate-rt"),
-        runtime("openraft-rt-tokio-0.10.2", "openraft_rt_tokio", "quorate-rt-tokio"),
-    ],
+const PAIRS: [Pair; 4] = [
+    library("openraft 0.10.2, default features", Build::Default),
+    library("openraft 0.10.2, all features", Build::All),
+    runtime("openraft-rt-0.10.2", "openraft_rt", "quorate-rt"),
+    runtime("openraft-rt-tokio-0.10.2", "openraft_rt_tokio", "quorate-rt-tokio"),
 ];
 
-const fn library(title: &'static str, list: &'static str, package: &'static str, build: Build) -> Pair {
-    Pair { title, list, root: "openraft", package, build }
+const fn library(title: &'static str, build: Build) -> Pair {
+    Pair { title, list: "openraft-0.10.2", root: "openraft", package: "quorate", build }
 }
 
 const fn runtime(list: &'static str, root: &'static str, package: &'static str) -> Pair {
@@ -149,32 +126,30 @@ fn compare(filter: &str) -> Result<bool, String> {
     let workspace = Workspace::read()?;
     let mut families = BTreeMap::new();
     let mut total = Comparison::default();
-    for pairs in &VERSIONS {
-        let mut lists = Vec::new();
-        for pair in pairs {
-            let lines = pair.lines(matches!(pair.build, Build::All | Build::V010All))?;
-            let list = list::read(&lines).map_err(|error| format!("{}.txt: {error}", pair.list))?;
-            lists.push((pair, list, lines.lines().count()));
-        }
-        let theirs = aliases(lists.iter().map(|(_, list, _)| list));
-        for (pair, list, lines) in lists.iter().filter(|(pair, ..)| pair.title.contains(filter)) {
-            let package = workspace.package(pair.package)?;
-            let (family, known) = match families.entry(pair.build) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(none) => {
-                    let family = Family::of(&workspace, pair.build)?;
-                    let known = aliases(family.surfaces()?.iter());
-                    none.insert((family, known))
-                }
-            };
-            let ours = normal::forms(&family.surface(&package.library, pair.root)?, known);
-            let mut comparison =
-                Comparison::of(&normal::forms(list, &theirs), &ours, &provided, &mut deliberate);
-            comparison.lines = *lines;
-            let report = comparison.report(&total);
-            print(&format!("\n== {}: {}\n{report}", pair.title, package.name))?;
-            total.add(comparison);
-        }
+
+    let mut lists = Vec::new();
+    for pair in &PAIRS {
+        let lines = pair.lines(pair.build == Build::All)?;
+        let list = list::read(&lines).map_err(|error| format!("{}.txt: {error}", pair.list))?;
+        lists.push((pair, list, lines.lines().count()));
+    }
+    let theirs = aliases(lists.iter().map(|(_, list, _)| list));
+    for (pair, list, lines) in lists.iter().filter(|(pair, ..)| pair.title.contains(filter)) {
+        let package = workspace.package(pair.package)?;
+        let (family, known) = match families.entry(pair.build) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(none) => {
+                let family = Family::of(&workspace, pair.build)?;
+                let known = aliases(family.surfaces()?.iter());
+                none.insert((family, known))
+            }
+        };
+        let ours = normal::forms(&family.surface(&package.library, pair.root)?, known);
+        let mut comparison = Comparison::of(&normal::forms(list, &theirs), &ours, &provided, &mut deliberate);
+        comparison.lines = *lines;
+        let report = comparison.report(&total);
+        print(&format!("\n== {}: {}\n{report}", pair.title, package.name))?;
+        total.add(comparison);
     }
     if v09::TITLE.contains(filter) {
         total.add(v09::compare(&workspace, &mut deliberate)?);

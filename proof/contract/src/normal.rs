@@ -21,9 +21,6 @@ use std::collections::BTreeMap;
 use crate::surface::{Impl, Item, Kind, Surface};
 use crate::ty::{Arg, Bound, Generics, Predicate, Ty, joined};
 
-/// The suites need this bound in `quorate-v010`. In `quorate`, where it has this form, it always holds.
-const ALWAYS_TRUE: &str = "Membership<I0::NodeId, I0::Node>: std::convert::From<std::collections::btree::map::BTreeMap<I0::NodeId, I0::Node>>";
-
 /// All items by their key.
 pub(crate) type Forms = BTreeMap<String, Form>;
 
@@ -328,7 +325,6 @@ impl<'a> Scope<'a> {
             })
             .filter(|(_, bounds)| !bounds.is_empty())
             .map(|(ty, bounds)| format!("{ty}: {}", joined(&bounds, " + ")))
-            .filter(|line| line != ALWAYS_TRUE)
             .collect();
         if lines.is_empty() { String::new() } else { format!(" where {}", lines.join(", ")) }
     }

@@ -1,12 +1,11 @@
 //! Errors of the log store and the state machine.
 
+use std::fmt;
 use std::io;
 use std::ops::Bound;
 
 use anyerror::AnyError;
 use quorate::optional_serde::{Deserialize, Serialize};
-
-pub use quorate::ErrorVerb;
 use thiserror::Error as ThisError;
 
 use crate::storage::SnapshotSignature;
@@ -46,6 +45,25 @@ impl<NID: NodeId> StorageError<NID> {
     /// An error with the cause `io_error`.
     pub fn from_io_error(subject: ErrorSubject<NID>, verb: ErrorVerb, io_error: io::Error) -> Self {
         StorageIOError::new(subject, verb, &io_error).into()
+    }
+}
+
+/// A failed operation. Unlike that of the library, this enum is exhaustive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErrorVerb {
+    /// Reading.
+    Read,
+    /// Writing.
+    Write,
+    /// Seeking.
+    Seek,
+    /// Deleting.
+    Delete,
+}
+
+impl fmt::Display for ErrorVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
     }
 }
 
