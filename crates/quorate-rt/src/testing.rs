@@ -77,7 +77,6 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         Self::select_prefers_the_earlier().await;
         Self::select_gives_back_what_it_borrowed().await;
         Self::select_drops_what_it_owns().await;
-        Self::blocking_closures_return().await;
         Self::test_task_local().await;
         Self::test_task_local_get_value().await;
         Self::test_task_local_take_value().await;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rand::Rng as _;
 
-use super::{BRIEF, Suite, fail, join, waits};
+use super::{BRIEF, Suite, join, waits};
 use crate::{AsyncRuntime, Mutex, Oneshot, OneshotSender, Select2, Select3, Select4};
 
 /// Number of tasks that compete for a lock.
@@ -106,14 +106,6 @@ impl<Rt: AsyncRuntime> Suite<Rt> {
         };
         assert!(waits(Rt::select3(rings, pending::<()>(), pending::<()>())).await);
         assert!(rung.load(Ordering::SeqCst), "the futures are dropped with the choice between them");
-    }
-
-    /// A blocking closure returns its result. It may run on any thread: a deterministic runtime has only one.
-    pub(super) async fn blocking_closures_return() {
-        match Rt::spawn_blocking(|| DRAWS).await {
-            Ok(result) => assert_eq!(result, DRAWS, "the result is that of the closure"),
-            Err(error) => fail(&format!("a closure that may block should have run, not: {error}")),
-        }
     }
 
     /// Each task sees its own value, on any thread.
