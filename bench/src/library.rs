@@ -1,5 +1,5 @@
-// Three nodes in this process, with stores in memory and a network of function calls. Included for `quorate`,
-// `quorate-v010` and openraft 0.10.2. `lib` names the library, and `AppendResponse` its response to an append.
+// Three nodes in this process, with stores in memory and a network of function calls. Included for `quorate`
+// and for openraft 0.10.2. `lib` names the library.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Debug};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use lib::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use lib::network::RPCOption;
-use lib::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
+use lib::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use lib::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use lib::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use lib::{
@@ -250,7 +250,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let node = self.node()?;
         let (slow, delay) = self.network.slow;
         if self.to == slow && !delay.is_zero() {

@@ -20,21 +20,15 @@ use quorate_bench::{groups, load};
 
 mod quorate_library {
     use quorate as lib;
-    use quorate::raft::AppendEntriesResponse as AppendResponse;
     include!("library.rs");
+    include!("library_loads.rs");
     include!("library_groups.rs");
-}
-
-mod quorate_0_10 {
-    use quorate_v010 as lib;
-    include!("library.rs");
-    include!("library_0_10.rs");
 }
 
 mod openraft_0_10 {
     use openraft as lib;
     include!("library.rs");
-    include!("library_0_10.rs");
+    include!("library_loads.rs");
     include!("library_groups.rs");
 }
 
@@ -51,27 +45,26 @@ mod openraft_0_9 {
 /// What can be measured.
 const SUBJECTS: &[Subject] = &[
     ("quorate", quorate_library::run),
-    ("quorate-v010", quorate_0_10::run),
     ("openraft-0.10", openraft_0_10::run),
     ("quorate-v09", quorate_0_9::run),
     ("openraft-0.9", openraft_0_9::run),
-    ("quorate-pipelined", quorate_0_10::pipelined),
+    ("quorate-pipelined", quorate_library::pipelined),
     ("openraft-pipelined", openraft_0_10::pipelined),
-    ("quorate-index", |load| quorate_0_10::reads(load, ReadMode::Index)),
+    ("quorate-index", |load| quorate_library::reads(load, ReadMode::Index)),
     ("openraft-index", |load| openraft_0_10::reads(load, ReadMode::Index)),
-    ("quorate-lease", |load| quorate_0_10::reads(load, ReadMode::Lease)),
+    ("quorate-lease", |load| quorate_library::reads(load, ReadMode::Lease)),
     ("openraft-lease", |load| openraft_0_10::reads(load, ReadMode::Lease)),
-    ("quorate-local", |load| quorate_0_10::reads(load, ReadMode::LocalLease)),
+    ("quorate-local", |load| quorate_library::reads(load, ReadMode::LocalLease)),
     ("openraft-local", |load| openraft_0_10::reads(load, ReadMode::LocalLease)),
-    ("quorate-relaxed", |load| quorate_0_10::reads(load, ReadMode::Relaxed)),
+    ("quorate-relaxed", |load| quorate_library::reads(load, ReadMode::Relaxed)),
     ("openraft-relaxed", |load| openraft_0_10::reads(load, ReadMode::Relaxed)),
-    ("quorate-nodes", quorate_0_10::by_nodes),
+    ("quorate-nodes", quorate_library::by_nodes),
     ("openraft-nodes", openraft_0_10::by_nodes),
-    ("quorate-down", quorate_0_10::by_nodes_down),
+    ("quorate-down", quorate_library::by_nodes_down),
     ("openraft-down", openraft_0_10::by_nodes_down),
-    ("quorate-slow", quorate_0_10::by_delay),
+    ("quorate-slow", quorate_library::by_delay),
     ("openraft-slow", openraft_0_10::by_delay),
-    ("quorate-long", quorate_0_10::by_log_length),
+    ("quorate-long", quorate_library::by_log_length),
     ("openraft-long", openraft_0_10::by_log_length),
     ("quorate-core", protocol::quorate),
     ("omnipaxos", protocol::omnipaxos),

@@ -63,10 +63,8 @@ const CLIENTS: &[u64] = &[1, 64, 256, 1024, 4096];
 const COMPARISONS: &[Comparison] = &[
     Comparison { name: "pipelined", ours: "quorate-pipelined", theirs: "openraft-pipelined", sizes: &[1024, 4096], kind: Kind::Short,
         about: "writes of one client to three nodes in one process, stores in memory, by writes in flight" },
-    Comparison { name: "library", ours: "quorate-v010", theirs: "openraft-0.10", sizes: CLIENTS, kind: Kind::Short,
+    Comparison { name: "library", ours: "quorate", theirs: "openraft-0.10", sizes: CLIENTS, kind: Kind::Short,
         about: "writes to the same nodes, by number of clients that wait for each write" },
-    Comparison { name: "v010", ours: "quorate-v010", theirs: "quorate", sizes: CLIENTS, kind: Kind::Short,
-        about: "the same program on our two packages, which should be equally fast" },
     Comparison { name: "library-0.9", ours: "quorate", theirs: "openraft-0.9", sizes: CLIENTS, kind: Kind::Short,
         about: "the same beside openraft 0.9" },
     Comparison { name: "v09", ours: "quorate-v09", theirs: "openraft-0.9", sizes: CLIENTS, kind: Kind::Short,

@@ -1,11 +1,7 @@
 //! Rules for manifests: what crates inherit from the workspace, what a registry shows, and what the core depends on.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-
 use toml::Value;
 
-use super::text::resolve;
 use super::{Findings, Rule};
 use crate::repo::{Crate, Repo};
 
@@ -18,8 +14,6 @@ const PUBLISHED_KEYS: &[&str] = &["package.description", "package.keywords", "pa
 const PUBLISHED_FILES: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
 /// Allowed dependencies of the core, which must be optional.
 const CORE_DEPENDENCIES: &[&str] = &["serde", "ref-cast"];
-/// Features and dependencies that only one of `quorate` and `quorate-v010` has.
-const UNPAIRED: &[&str] = &["compat-07", "anyhow", "chrono", "tempfile", "quorum-set"];
 
 pub(super) const RULES: &[Rule] = &[
     Rule {
@@ -31,11 +25,6 @@ pub(super) const RULES: &[Rule] = &[
         name: "described-package",
         why: "registries and docs.rs show it; other crates have `publish = false`",
         check: described_package,
-    },
-    Rule {
-        name: "second-package",
-        why: "two packages with the same sources need the same features and dependencies",
-        check: second_package,
     },
     Rule {
         name: "core-dependencies",
@@ -79,32 +68,6 @@ fn described_package(repo: &Repo, findings: &mut Findings) {
             findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` is missing"));
         }
     }
-}
-
-fn second_package(repo: &Repo, findings: &mut Findings) {
-    for second in repo.crates.iter().filter(|each| each.get("package.publish") != Some(&false.into())) {
-        let Some(library) = second.get("lib.path").and_then(Value::as_str) else { continue };
-        let manifest = second.file("Cargo.toml");
-        let library = resolve(&manifest, library);
-        for first in repo.crates.iter().filter(|first| Path::new(&first.file("src/lib.rs")) == library) {
-            let (ours, theirs) = (build_inputs(second), build_inputs(first));
-            for key @ (kind, name) in ours.keys().chain(theirs.keys()) {
-                if ours.get(key) != theirs.get(key) && !(first.name() == "quorate" && UNPAIRED.contains(name))
-                {
-                    findings.add(&manifest, 1, format!("the {kind} `{name}` differs in {}", first.path));
-                }
-            }
-        }
-    }
-}
-
-/// Each feature and each dependency, with the features that it turns on, and whether it is optional.
-fn build_inputs(each: &Crate) -> BTreeMap<(&str, &str), (Option<&Value>, bool)> {
-    let features = each.get("features").and_then(Value::as_table).into_iter().flatten();
-    dependencies(each, &["dependencies"])
-        .map(|(name, value)| (("dependency", name), (value.get("features"), is_set(value, "optional"))))
-        .chain(features.map(|(name, value)| (("feature", name.as_str()), (Some(value), true))))
-        .collect()
 }
 
 fn core_dependencies(repo: &Repo, findings: &mut Findings) {
@@ -154,19 +117,6 @@ mod tests {
             |text| findings("described-package", &[("a/Cargo.toml", text), ("a/README.md", "")]).len();
         assert_eq!(found("package.description = \"A\""), 4, "keywords, categories and two licences");
         assert_eq!(found("package.publish = false"), 0);
-    }
-
-    #[test]
-    fn a_second_package_has_the_features_and_dependencies_of_the_first() {
-        let first = "features.x = ['c/x']\ndependencies.c = { workspace = true, features = ['y'] }\n";
-        let found = |from, to| {
-            let second = first.replace(from, to) + "lib.path = '../a/src/lib.rs'";
-            findings("second-package", &[("a/Cargo.toml", first), ("b/Cargo.toml", &second)]).len()
-        };
-        assert_eq!(found("workspace = true", "package = 'd', path = '../d'"), 0);
-        for (from, to) in [("'c/x'", ""), ("'y'", "'z'"), ("workspace", "optional"), ("features.x", "#")] {
-            assert_eq!(found(from, to), 1, "{from}");
-        }
     }
 
     #[test]

@@ -77,7 +77,7 @@ const LIBRARY: Ban = Ban {
         // Test suites that open real files and sockets, and never run in the simulator.
         ("crates/quorate/src/testing/", ALL),
         // Metrics show the wall clock when they are sent or printed; no decision depends on it.
-        ("crates/quorate/src/metrics/instant.rs", &["std::time::SystemTime", "chrono"]),
+        ("crates/quorate/src/metrics/instant.rs", &["std::time::SystemTime"]),
         // The contract accepts nodes in a `HashMap`; they are sorted by id first.
         ("crates/quorate/src/types/node.rs", &["*::HashMap"]),
         // Re-exports the name for applications.

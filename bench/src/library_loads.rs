@@ -1,6 +1,6 @@
-// The loads that run only on `quorate-v010` and openraft 0.10.2. Included after `library.rs`.
+// Further loads for the nodes of `library.rs`: pipelined writes, reads, and other shapes of the cluster. Included after it.
 
-use lib::raft::{AppendResult as AppendResponse, WriteOption};
+use lib::raft::WriteOption;
 use lib::{LinearizerOption, ReadPolicy};
 
 use crate::load::ReadMode;
