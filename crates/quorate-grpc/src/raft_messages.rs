@@ -102,6 +102,7 @@ fn read_extension<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, Transp
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
     use quorate::Vote;
 
     use super::*;
@@ -120,7 +121,7 @@ mod tests {
 
         let mut message = write_vote_request("a request", &transfer).unwrap();
         message.extension.clear();
-        assert_eq!(message.payload, &include_bytes!("../tests/golden/protocol-1/vote-request")[..]);
+        assert_eq!(message.encode_to_vec(), include_bytes!("../tests/golden/protocol-1/vote-request"));
         assert_eq!(read_vote_request(&message, &*receiver).await.unwrap(), from(vote()));
     }
 }

@@ -8,7 +8,8 @@ use quorate_v09::metrics::WaitError;
 use quorate_v09::storage::RaftLogReaderExt as _;
 use quorate_v09::testing::{Suite, log_id};
 use quorate_v09::{
-    AnyError, Config, ConfigError, LogId, ServerState, SnapshotPolicy, StorageError, StorageIOError, Vote,
+    AnyError, ChangeMembers, Config, ConfigError, LogId, ServerState, SnapshotPolicy, StorageError,
+    StorageIOError, Vote,
 };
 
 use crate::cluster::{Cluster, Store, WAIT_MAX, set};
@@ -131,10 +132,43 @@ fn a_command_line_gives_a_config() {
     let Config { snapshot_policy, snapshot_max_chunk_size, enable_tick, .. } = config.unwrap();
     assert_eq!((snapshot_policy, snapshot_max_chunk_size, enable_tick), (SnapshotPolicy::Never, 5300, false));
     assert_eq!(Config::default().snapshot_max_chunk_size, 3 << 20);
+    let always = Config::build(&["", "--snapshot-policy=since_last:0"]).unwrap();
+    assert_eq!(always.snapshot_policy, SnapshotPolicy::LogsSinceLast(0));
     assert_eq!(Config::build(&["", "--max-payload-entries=0"]).unwrap_err(), ConfigError::MaxPayloadIs0);
     for wrong in
         ["--snapshot-policy=often", "--snapshot-max-chunk-size=3 apples", "--snapshot-max-chunk-size=-1"]
     {
         assert!(matches!(Config::build(&["", wrong]), Err(ConfigError::ParseError { .. })), "{wrong}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_of_the_voters_takes_two_entries_and_one_of_the_learners_takes_one() {
+    let cluster = Cluster::of(3, Config::default()).await;
+    let leader = cluster.node(1);
+    let before = leader.client_write(set("a")).await.unwrap().log_id.index;
+    let demoted = leader.change_membership([1, 2], true).await.unwrap();
+    assert_eq!(demoted.log_id.index, before + 2);
+    let removed = leader.change_membership(ChangeMembers::RemoveNodes([3].into()), false).await.unwrap();
+    assert_eq!(removed.log_id.index, before + 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn elections_need_both_the_ticks_and_their_own_switch() {
+    let cluster = Cluster::of(3, Config { enable_tick: false, ..Config::default() }).await;
+    cluster.node(1).shutdown().await.unwrap();
+    let follower = cluster.node(2);
+    let stays_in_its_term = async || {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        follower.metrics().borrow().current_term == 1
+    };
+    assert!(stays_in_its_term().await);
+    follower.runtime_config().elect(true);
+    assert!(stays_in_its_term().await, "the ticks are still off");
+    follower.runtime_config().elect(false);
+    follower.runtime_config().tick(true);
+    assert!(stays_in_its_term().await, "elections are off");
+
+    follower.runtime_config().elect(true);
+    follower.wait(WAIT_MAX).state(ServerState::Leader, "both are on").await.unwrap();
 }

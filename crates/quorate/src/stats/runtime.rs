@@ -120,12 +120,12 @@ impl<C: RaftTypeConfig> RuntimeStats<C> {
     }
 
     /// Records that all entries before `end` reached `stage` at `at`.
-    pub fn record_log_stage(&mut self, stage: Stage, end: u64, at: InstantOf<C>) {
+    pub(crate) fn record_log_stage(&mut self, stage: Stage, end: u64, at: InstantOf<C>) {
         self.log_stage.record(stage, end, at);
     }
 
     /// Records that all entries before `end` have reached `stage` now.
-    pub fn record_log_stage_now(&mut self, stage: Stage, end: u64) {
+    pub(crate) fn record_log_stage_now(&mut self, stage: Stage, end: u64) {
         self.record_log_stage(stage, end, C::now());
     }
 

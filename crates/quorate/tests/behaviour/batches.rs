@@ -1,6 +1,6 @@
 //! The conditions and the results of `client_write_many`.
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::StreamExt;
 use quorate::errors::{ClientWriteError, Fatal, ForwardReason};
 use quorate::raft::WriteOption;
 

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use futures_util::{FutureExt, StreamExt};
 use quorate::raft::{AppendEntriesRequest, AppendError};
 
 use super::cluster::{Cluster, WAIT_MAX, config, write};

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt};
 use quorate::BasicNode;
 use quorate::raft::{ChangeMembershipRequest, Precondition};
 

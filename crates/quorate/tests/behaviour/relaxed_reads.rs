@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use quorate::errors::Fatal;
 use quorate::raft::linearizable_read::Linearizer;
 use quorate::{Config, LinearizerOption, ReadPolicy};

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use quorate::{Config, ServerState};
 
 use super::cluster::{Cluster, LONG, WAIT_MAX, config, elapse};

@@ -4,14 +4,11 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 
-use quorate::entry::RaftEntry;
 use quorate::errors::*;
-use quorate::log_id::RaftLogId;
 use quorate::membership::{NodeRole, QuorumSet, RaftMembership};
 use quorate::metrics::ReplicationWaitError;
 use quorate::raft::{AppendError, ConflictHint};
 use quorate::type_config::alias::*;
-use quorate::vote::RaftLeaderId;
 use quorate::{AnyError, Membership};
 
 use crate::types::*;

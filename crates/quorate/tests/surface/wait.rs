@@ -100,24 +100,6 @@ async fn each_wait_says_what_it_waits_for() {
     assert_eq!(text(wait.ge(Metric::Applied(Some(id)), "m")).await, "m .applied >= T1-N2.3");
 }
 
-#[tokio::test(start_paused = true)]
-#[expect(deprecated, reason = "kept for those who still use them")]
-async fn former_waits_are_for_the_log_and_what_is_applied() {
-    let (tx, wait) = waiting(Some(Duration::from_millis(1)));
-    change(&tx, |metrics| {
-        metrics.last_log_index = Some(5);
-        metrics.membership_config = Arc::new(stored_membership());
-    });
-    assert!(wait.log(Some(5), "not applied").await.is_err());
-    assert!(wait.log_at_least(Some(4), "not applied").await.is_err());
-    change(&tx, |metrics| metrics.last_applied = Some(log_id(1, 2, 5)));
-    wait.log(Some(5), "").await.unwrap();
-    wait.log_at_least(Some(4), "").await.unwrap();
-    assert!(wait.log(Some(4), "a later one is not equal").await.is_err());
-    wait.members(ids([1, 2]), "").await.unwrap();
-    assert!(wait.members(ids([1]), "too few").await.is_err());
-}
-
 #[test]
 fn metrics_compare_with_each_of_their_numbers() {
     let id = |index| Some(log_id(1, 2, index));
