@@ -2,12 +2,12 @@
 //!
 //! These modules contain only text. The tests of this library compile every example and run almost all of them.
 //! Examples that start with a running cluster use the one from [`getting_started`].
+//! The move from openraft, and upgrades, are in the manual: `docs/how-to/from-openraft.md` and `docs/how-to/upgrade.md` in the repository.
 //!
 //! **Start here**
 //!
 //! - [`getting_started`]: build a replicated key-value store, step by step
 //! - [`cluster_formation`]: bootstrap a cluster, restart it, start over
-//! - [`coming_from_openraft`]: what is the same and what is better, name by name
 //!
 //! **Using a cluster**
 //!
@@ -30,7 +30,6 @@
 //! - [`configuration`]: all settings, and how to tune them
 //! - [`monitoring`]: metrics, waits, watches, recorders
 //! - [`tracing`](mod@self::tracing): log lines and spans
-//! - [`upgrading`]: from older versions and other formats
 //! - [`faq`]: questions and answers
 //!
 //! **How it works**
@@ -95,14 +94,8 @@ pub mod tracing {}
 #[doc = include_str!("../docs/errors.md")]
 pub mod errors {}
 
-#[doc = include_str!("../docs/upgrading.md")]
-pub mod upgrading {}
-
 #[doc = include_str!("../docs/faq.md")]
 pub mod faq {}
-
-#[doc = include_str!("../docs/coming_from_openraft.md")]
-pub mod coming_from_openraft {}
 
 #[doc = include_str!("../docs/testing.md")]
 pub mod testing {}

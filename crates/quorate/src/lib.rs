@@ -5,8 +5,7 @@
 //!
 //! **[The guide](docs)** builds an application [step by step](docs::getting_started). It covers
 //! [writing](docs::writing), [reading](docs::linearizable_reads), the contracts for [stores](docs::storage_contract)
-//! and [networks](docs::network_contract), [common questions](docs::faq) and [coming from
-//! openraft](docs::coming_from_openraft).
+//! and [networks](docs::network_contract), and [common questions](docs::faq).
 //!
 //! [`RaftLogStorage`]: storage::RaftLogStorage
 //! [`RaftStateMachine`]: storage::RaftStateMachine

@@ -33,8 +33,8 @@ fn the_guide_shows_lines_of_lib() {
 fn the_guide_adds_each_dependency() {
     let (_, dependencies) =
         include_str!("../../../examples/guide/Cargo.toml").split_once("[dependencies]\n").unwrap_or_default();
-    let mut names =
-        dependencies.lines().filter_map(|line| line.split_once(" = ")).map(|(name, _)| name).peekable();
+    let dependencies = dependencies.lines().take_while(|line| !line.starts_with('['));
+    let mut names = dependencies.filter_map(|line| line.split_once(" = ")).map(|(name, _)| name).peekable();
     assert!(names.peek().is_some());
     for name in names {
         assert!(TEXT.contains(&format!("cargo add {name}")), "add {name} in the guide");

@@ -46,6 +46,7 @@
 //!
 //! # async fn check<C: RaftTypeConfig, LS: MyStore<C>>() where
 //! #     C::Term: From<u64>, C::NodeId: From<u64>, C::Node: Default,
+//! #     C::Membership: From<std::collections::BTreeMap<C::NodeId, C::Node>>,
 //! # {
 //! // In a test:
 //! let explored = Suite::<C, LS, Opener>::power_loss(&Opener, 8).await.unwrap();
