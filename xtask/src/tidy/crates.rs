@@ -1,5 +1,7 @@
 //! Rules for manifests: what crates inherit from the workspace, what a registry shows, and what the core depends on.
 
+use std::path::Path;
+
 use toml::Value;
 
 use super::{Findings, Rule};
@@ -9,6 +11,8 @@ const INHERITED: &[&str] =
     &["package.version", "package.edition", "package.rust-version", "package.license", "lints"];
 /// The crate that needs a newer Rust than the workspace, for lsm-tree.
 const NEWER_RUST: &str = "quorate-tables";
+/// What a published crate may pin to an exact version, each with the dependencies that are released together with it.
+const PINNED: &[&[&str]] = &[&["lsm-tree", "byteview", "sfa"]];
 /// Keys and files that a published crate needs.
 const PUBLISHED_KEYS: &[&str] = &["package.description", "package.keywords", "package.categories"];
 const PUBLISHED_FILES: &[&str] = &["README.md", "LICENSE-MIT", "LICENSE-APACHE"];
@@ -25,6 +29,11 @@ pub(super) const RULES: &[Rule] = &[
         name: "described-package",
         why: "registries and docs.rs show it; other crates have `publish = false`",
         check: described_package,
+    },
+    Rule {
+        name: "exact-version",
+        why: "a new project keeps the pinned version, but takes newer ones of what that needs, which may not fit",
+        check: exact_version,
     },
     Rule {
         name: "core-dependencies",
@@ -68,6 +77,38 @@ fn described_package(repo: &Repo, findings: &mut Findings) {
             findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` is missing"));
         }
     }
+}
+
+fn exact_version(repo: &Repo, findings: &mut Findings) {
+    let is_exact = |value: &Value| {
+        value.get("version").unwrap_or(value).as_str().is_some_and(|version| version.starts_with('='))
+    };
+    for each in repo.crates.iter().filter(|each| each.get("package.publish") != Some(&false.into())) {
+        let workspace = workspace_of(repo, each);
+        let inherited = |name: &str| workspace.as_ref()?.get("dependencies")?.get(name);
+        let pinned: Vec<&str> = dependencies(each, &["dependencies", "build-dependencies"])
+            .filter(|(name, value)| is_exact(value) || inherited(name).is_some_and(is_exact))
+            .map(|(name, _)| name)
+            .collect();
+        for name in &pinned {
+            let Some(together) = PINNED.iter().find(|together| together.contains(name)) else {
+                let message = format!("`{name}` is pinned; accept newer versions, or add it to `PINNED`");
+                findings.add(&each.file("Cargo.toml"), 1, message);
+                continue;
+            };
+            for other in together.iter().filter(|other| !pinned.contains(other)) {
+                findings.add(&each.file("Cargo.toml"), 1, format!("`{name}` is pinned without `{other}`"));
+            }
+        }
+    }
+}
+
+/// The table `workspace` of the nearest manifest that has one.
+fn workspace_of(repo: &Repo, each: &Crate) -> Option<Value> {
+    Path::new(&each.path).ancestors().find_map(|folder| {
+        let text = repo.texts.get(folder.join("Cargo.toml").to_str()?)?;
+        text.parse::<toml::Table>().ok()?.remove("workspace")
+    })
 }
 
 fn core_dependencies(repo: &Repo, findings: &mut Findings) {
@@ -117,6 +158,18 @@ mod tests {
             |text| findings("described-package", &[("a/Cargo.toml", text), ("a/README.md", "")]).len();
         assert_eq!(found("package.description = \"A\""), 4, "keywords, categories and two licences");
         assert_eq!(found("package.publish = false"), 0);
+    }
+
+    #[test]
+    fn a_published_crate_pins_a_version_only_with_what_that_needs() {
+        let root = "[workspace.dependencies]\nlsm-tree = '=3.0.0'\nbyteview.version = '=0.1.0'\nb = '=1.0.0'";
+        let found =
+            |text: &str| findings("exact-version", &[("Cargo.toml", root), ("a/Cargo.toml", text)]).len();
+        let engine = "[dependencies]\nlsm-tree.workspace = true\nbyteview.workspace = true\n";
+        assert_eq!(found(&format!("{engine}sfa = '=1.0.0'")), 0);
+        assert_eq!(found(&format!("{engine}sfa = '1.0.0'")), 2);
+        assert_eq!(found("dependencies.b.workspace = true"), 1);
+        assert_eq!(found("dependencies.b.workspace = true\npackage.publish = false"), 0);
     }
 
     #[test]
