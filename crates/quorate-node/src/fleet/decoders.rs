@@ -27,10 +27,10 @@ pub fn groups<S: StateMachine>(new_state: fn() -> S, bytes: &[u8]) -> Vec<Vec<u8
     let values = [
         requests.map(|requests| requests.iter().fold(vec![PROTOCOL], extend)),
         messages::<LinkResponse>(bytes).map(|responses| responses.iter().fold(vec![PROTOCOL], extend)),
-        Label::decode(bytes).map(|label| label.encode()),
+        Label::decode(bytes).map(|label| label.encode()).map_err(|error| error.to_string()),
         machine()
             .and_then(|machine| machine.install(bytes).and_then(|()| machine.freeze()?.snapshot()))
-            .map_err(String::from),
+            .map_err(|error| error.to_string()),
         catalog.map_err(|error| error.to_string()),
     ];
     values.into_iter().flatten().collect()

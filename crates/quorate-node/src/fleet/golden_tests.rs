@@ -280,7 +280,7 @@ fn a_placement_keeps_its_released_bytes_in_postcard() {
 
 #[test]
 fn later_versions_are_refused_by_their_number() {
-    assert!(Label::decode(&[2, 0]).unwrap_err().contains("format 2, this version reads 1"));
+    assert!(Label::decode(&[2, 0]).unwrap_err().to_string().contains("format 2, this version reads 1"));
     assert!(machine().install(&[3, 0]).unwrap_err().to_string().contains("format 3, this version reads 2"));
     assert!(messages::<LinkRequest>(&[2, 0]).unwrap_err().contains("version 2, and this node 1"));
 }

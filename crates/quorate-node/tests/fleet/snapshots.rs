@@ -487,3 +487,43 @@ fn reset_connections() {
         world::current().reset_connection([127, 0, 0, 1], [127, 0, 0, 1]);
     }
 }
+
+#[tokio::test(crate = "world")]
+async fn a_seed_is_not_called_invalid_if_the_disk_fills_up_while_it_is_stored() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    let disk = world::machine().disk(place.dir(1));
+    disk.set_capacity(Some(DISK_BYTES));
+    let [one] = large_fleets(&place).await;
+    let seed = large(6);
+
+    // The node reads six pieces, and then writes six. Other files take the space from the first written piece to the last.
+    let mut pieces = 0;
+    HOOK.set(Box::new(move || {
+        pieces += 1;
+        match pieces {
+            7 => disk.set_capacity(Some(DISK_BYTES - disk.free().unwrap())),
+            12 => disk.set_capacity(Some(DISK_BYTES)),
+            _ => {}
+        }
+    }));
+    fails!(one.create_from(2, Placement::voters([1]), seed.clone()), GroupError::NoSpace { group: 2 });
+    one.create_from(2, Placement::voters([1]), seed).await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
+async fn a_damaged_snapshot_does_not_end_the_replay_of_the_other_groups() {
+    let place = Place::new();
+    world::machine().mount(place.dir(1)).unwrap();
+    let disk = world::machine().disk(place.dir(1));
+    let [one] = large_fleets(&place).await;
+    one.create_from(7, Placement::voters([1]), large(4)).await.unwrap();
+    one.create(8, Placement::voters([1])).await.unwrap().propose(0).await.unwrap();
+    one.shutdown().await;
+    disk.rot(&large_file(&disk, ".snap").unwrap(), 3 * MIB, |byte| byte ^ 1);
+
+    let replays = fleet::replay(place.dir(1), |_| Generated::default()).unwrap();
+    let [_catalog, damaged, whole] = replays.try_into().unwrap();
+    assert!(damaged.to_string().contains("the replica is damaged"), "{damaged}");
+    assert_eq!((whole.group, whole.commands), (Some(8), 1));
+}

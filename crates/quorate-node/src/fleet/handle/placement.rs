@@ -49,7 +49,7 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// As for [`create`](Self::create) and [`place`](Self::place), and [`GroupError::NoSpace`] if the state does not
-    /// fit on this node. If this node fails before it has stored the state, or the call is dropped, the group is left
+    /// fit on this node. [`GroupError::Failed`] if its disk fails. If this node fails before it has stored the state, or the call is dropped, the group is left
     /// with [`HealthProblem::NoReplica`](crate::fleet::HealthProblem::NoReplica): [abandon](Self::abandon) it, and
     /// create it again.
     pub async fn create_from(

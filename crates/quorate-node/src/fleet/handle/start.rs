@@ -156,9 +156,9 @@ async fn start_driver(
     let opened = open_replicas(opening, progress, builder.bind_timeout).await;
     match opened {
         Ok(opened) => Ok(spawn_driver(node, setup, builder.limits, opened, storage)),
-        Err(cause) => {
+        Err(error) => {
             storage.close(&builder.host).await;
-            Err(StartError::Storage { cause })
+            Err(error)
         }
     }
 }
@@ -342,19 +342,19 @@ async fn open_replicas(
     setup: Setup,
     progress: mpsc::Sender<()>,
     timeout: Duration,
-) -> Result<OpenedReplicas, String> {
+) -> Result<OpenedReplicas, StartError> {
     let started = Instant::now();
     loop {
         let opening = setup.clone();
         let progress = progress.clone();
         let opened = setup.host.blocking(move || OpenedReplicas::open(&opening, &progress)).await;
-        match opened.map_err(|error| error.to_string())? {
+        match opened.map_err(|error| StartError::Storage { cause: error.to_string() })? {
             Ok(opened) => return Ok(opened),
             Err(error) if error.is_transient() && started.elapsed() < timeout => {
                 tracing::warn!(cause = error.to_string(), "cannot open the replicas; trying again");
                 sleep(setup.options.election_timeout_min).await;
             }
-            Err(failure) => return Err(failure.into()),
+            Err(error) => return Err(StartError::Storage { cause: error.to_string() }),
         }
     }
 }

@@ -88,8 +88,8 @@ impl Label {
         extend(vec![FORMAT], self)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        decode(split_format(bytes, FORMAT)?.1)
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StateError> {
+        decode(split_format(bytes, FORMAT)?.1).map_err(StateError::unreadable)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::api::error::{ReadError, StartError};
 use crate::fleet::client::FleetClient;
 use crate::fleet::model::types::{GroupId, Placement};
 use crate::fleet::store::replica_state::ReplicaHeader;
-use crate::state::application::command::invalid;
+use crate::state::application::error::StateError;
 use crate::storage::backup_file::{BackupError, BackupFile};
 use crate::storage::group_backup_file::{BackupHeader, BackupRecord, Encoder};
 use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
@@ -56,8 +56,8 @@ impl BackupWriter {
         placement: Placement,
         snapshot: StateBytes,
     ) -> Result<(), String> {
-        let read =
-            snapshot.unblocked(|mut rest| Ok((ReplicaHeader::read(&mut rest)?.map_err(invalid)?, rest)));
+        let read = snapshot
+            .unblocked(|mut rest| Ok((ReplicaHeader::read(&mut rest)?.map_err(StateError::into_io)?, rest)));
         let ((header @ ReplicaHeader { applied, .. }, ahead), rest) =
             read.await.map_err(|error| error.to_string())?;
         let index = applied.map_or(0, |last| last.index);

@@ -15,16 +15,16 @@ use crate::fleet::store::replica_state::{NewState, ReplicaState};
 use crate::offline::inspect::Stopped;
 use crate::offline::replay::{Replay, ReplayError, ReplayTrial, check_commands, replay_in_memory};
 use crate::state::application::erased::ApplicationState;
+use crate::state::application::error::StateError;
 use crate::state::application::state_machine::StateMachine;
 use crate::state::checks::audit::Checkpoint;
-use crate::state::checks::command_types::CommandTypes;
 use crate::state::replicated::ReplicatedState;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::GroupStorage;
 use crate::storage::state_folders::STATE;
 
-/// As [`replay`](crate::replay), for a node of a fleet. Returns the result for the catalog, and then one for each replica. Blocks.
+/// As [`replay`](crate::divergence::replay), for a node of a fleet. Returns the result for the catalog, and then one for each replica. Blocks.
 ///
 /// Holds one state at a time. Opens the shared log as a start does: that is counted in the directory, and salvages a damaged log.
 ///
@@ -58,50 +58,56 @@ pub fn replay<S: StateMachine>(
         let label = Label::decode(&stored.label).map_err(|cause| {
             ReplayError::failed(format!("a replica cannot be read: {cause}; use another member"))
         })?;
-        let replayed =
-            replay_replica(&storage, &stored, &label, &new_state, &types, checkpoints.remove(&stored.key));
-        replays
-            .push(replayed.map_err(|cause| ReplayError::failed(format!("group {}: {cause}", label.group)))?);
+        let failed = |cause: String| ReplayError::failed(format!("group {}: {cause}", label.group));
+        let state = ReplicaState::new(&new_state, label.group, label.initial_members.clone())
+            .map_err(|error| failed(error.to_string()))?
+            .with_command_types(Some(types.clone()));
+        let replay = match replay_replica(&storage, &stored, &state, checkpoints.remove(&stored.key)) {
+            Ok(trial) => trial.finish(Some(label.group)).map_err(failed)?,
+            // The other replicas still get their results.
+            Err(error) if error.is_damage() => Replay::impossible(
+                Some(label.group),
+                format!("the replica is damaged ({error}); use another member"),
+            ),
+            Err(error) => return Err(failed(error.to_string())),
+        };
+        replays.push(replay);
     }
     replays.sort_by_key(|replay| replay.group);
     Ok(replays)
 }
 
-fn replay_replica(
+/// Installs the snapshot of a replica in an empty `state`, and applies its committed entries.
+fn replay_replica<'a>(
     storage: &GroupStorage,
     stored: &StoredGroup,
-    label: &Label,
-    new_state: &NewState,
-    types: &Arc<CommandTypes>,
+    state: &'a ReplicaState,
     checkpoint: Option<Checkpoint>,
-) -> Result<Replay, String> {
-    let damaged =
-        || Ok(Replay::impossible(Some(label.group), "the replica is damaged; use another member".to_owned()));
-    let state = ReplicaState::new(new_state, label.group, label.initial_members.clone())?
-        .with_command_types(Some(types.clone()));
-    if let Some(snapshot) = storage.snapshots.reader(stored.key).map_err(|error| error.to_string())? {
+) -> Result<ReplayTrial<'a>, StateError> {
+    let lost_entries = || StateError::damaged("its log lacks entries");
+    if let Some(snapshot) = storage.snapshots.reader(stored.key)? {
         state.install_file(snapshot)?;
     }
-    let mut trial = ReplayTrial::begin(&state, checkpoint);
+
+    let mut trial = ReplayTrial::begin(state, checkpoint);
     let committed = trial.entries(stored.committed);
     let (mut next, end) = (committed.start, committed.end.min(stored.end));
     if stored.vote.as_deref() == Some(DAMAGED) || next < stored.first {
-        return damaged();
+        return Err(lost_entries());
     }
     while next < end {
-        let entries =
-            storage.log.read(stored.key, next..end, APPEND_BYTES_MAX).map_err(|error| error.to_string())?;
+        let entries = storage.log.read(stored.key, next..end, APPEND_BYTES_MAX)?;
         if entries.is_empty() {
-            return damaged();
+            return Err(lost_entries());
         }
         for entry in entries {
             if entry == DAMAGED {
-                return damaged();
+                return Err(lost_entries());
             }
             state.apply(&[entry], &mut Vec::new())?;
             trial.applied();
             next += 1;
         }
     }
-    trial.finish(Some(label.group))
+    Ok(trial)
 }

@@ -112,7 +112,7 @@ async fn save_replica(client: &TimedClient, group: GroupId, key: Key, file: Path
 
     let spool = client.setup.spool();
     let snapshot = client.setup.host.blocking(move || state.freeze()?.spooled(spool)).await;
-    let snapshot = snapshot.map_err(|error| error.to_string())??;
+    let snapshot = snapshot.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     if !client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {
         return Err("the disk has no space for it".to_owned());
     }

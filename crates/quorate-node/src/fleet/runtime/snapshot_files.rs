@@ -253,7 +253,7 @@ pub(crate) struct IncomingFile {
 impl IncomingFile {
     /// Does not block.
     pub(crate) fn position(&self) -> io::Result<SnapshotPosition> {
-        SnapshotPosition::of(&self.start).map_err(invalid)
+        SnapshotPosition::of(&self.start).map_err(StateError::into_io)
     }
 
     /// Replaces the snapshot of the replica.

@@ -1,7 +1,8 @@
 //! Why a state could not be applied, loaded, saved or recovered, in the main group and in the groups of a fleet.
 //!
 //! An error gets its [kind](StateErrorKind) once, where the application, its storage engine or the log is called. Later layers may add to
-//! its text, and decide only by its kind. There is no conversion from a `String` or an `io::Error`, so a `?` cannot change the kind.
+//! its text, and decide only by its kind. There is no conversion from or into a `String` or an `io::Error`, so a `?` cannot change
+//! or drop the kind.
 //!
 //! The traits of the library and the transport return `io::Error`, so syncs and copies of a store pass the engine's own error on, and the
 //! code that decides classifies it.
@@ -169,13 +170,6 @@ impl From<LogError> for StateError {
             _ => StateErrorKind::File,
         };
         Self::new(kind, error)
-    }
-}
-
-/// For an error that is only shown from here on.
-impl From<StateError> for String {
-    fn from(error: StateError) -> Self {
-        error.to_string()
     }
 }
 

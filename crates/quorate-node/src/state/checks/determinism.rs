@@ -88,7 +88,7 @@ fn respond<S: StateMachine>(
     at: ApplyPoint,
     command: &LogCommand,
 ) -> Result<u64, String> {
-    digest::<S>(state.apply(at, command, true)?.reply)
+    digest::<S>(state.apply(at, command, true).map_err(|error| error.to_string())?.reply)
 }
 
 /// The digest of a response.

@@ -4,6 +4,7 @@
 //! group to its placement.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -21,6 +22,7 @@ use crate::fleet::runtime::context::Setup;
 use crate::fleet::runtime::driver::{DriverRequest, InitialSnapshot};
 use crate::fleet::runtime::snapshot_files;
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::read_checked;
 
 /// Maximum index of a snapshot from which a group starts.
@@ -81,7 +83,7 @@ impl GroupAdmin {
 
         let load_began = Instant::now();
         let loaded = self.run_blocking(move |setup| LoadedSeed::load(setup, id, state, source)).await;
-        let seed = loaded.map_err(|cause| GroupError::Invalid { cause })?;
+        let seed = loaded.map_err(|error| seed_error(id, &error))?;
         let mut budget = client.budget();
         if load_began.elapsed() > client.setup.options.lease {
             // A node of the placement may have left during a long load.
@@ -100,11 +102,13 @@ impl GroupAdmin {
         let snapshot = match stored {
             Ok(snapshot) => snapshot,
             // The group stays in the catalog without a state. So the status names it, until the restore is repeated.
-            Err(cause) if old.is_some() => return Err(GroupError::Failed { group: id, cause }),
-            Err(cause) => {
+            Err(error) if old.is_some() => {
+                return Err(GroupError::Failed { group: id, cause: error.to_string() });
+            }
+            Err(error) => {
                 let undo = CatalogCommand::Remove { group: id, generation };
                 client.change(&undo, &budget).await.map_err(|_| budget.unknown(id))?;
-                return Err(GroupError::Invalid { cause });
+                return Err(seed_error(id, &error));
             }
         };
 
@@ -160,11 +164,30 @@ impl GroupAdmin {
 
     async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Setup) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
+        work: impl FnOnce(&Setup) -> Result<T, StateError> + Send + 'static,
+    ) -> Result<T, StateError> {
         let setup = self.client.setup.clone();
         let done = self.client.setup.host.blocking(move || work(&setup)).await;
-        done.unwrap_or_else(|error| Err(error.to_string()))
+        done.unwrap_or_else(|error| Err(StateError::panicked(error.to_string())))
+    }
+}
+
+/// The error of a call whose seed could not be loaded or stored. `Invalid` tells the caller not to try again, so it must not stand for
+/// a fault of this node.
+fn seed_error(group: GroupId, error: &StateError) -> GroupError {
+    let cause = error.to_string();
+    match error.kind() {
+        StateErrorKind::NoSpace => GroupError::NoSpace { group },
+        StateErrorKind::Shortage | StateErrorKind::File | StateErrorKind::Broken => {
+            GroupError::Failed { group, cause }
+        }
+        // A storage engine reports bytes that it cannot read like a failure of its own.
+        StateErrorKind::Engine
+        | StateErrorKind::Damaged
+        | StateErrorKind::Unreadable
+        | StateErrorKind::WrongProgram
+        | StateErrorKind::Panicked
+        | StateErrorKind::Unsavable => GroupError::Invalid { cause },
     }
 }
 
@@ -175,17 +198,21 @@ impl LoadedSeed {
         id: GroupId,
         mut snapshot: SavedState,
         source: Option<u64>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StateError> {
         if snapshot.index > SEED_INDEX_MAX {
-            return Err(format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index));
+            let cause = format!("the snapshot has index {}, the limit is {SEED_INDEX_MAX}", snapshot.index);
+            return Err(StateError::unreadable(cause));
         }
 
         let bytes = snapshot.bytes.len();
         let machine = setup.empty_state(id, Default::default())?;
-        let extras = GroupExtras::read(&mut snapshot.bytes, snapshot.extras_bytes)
-            .map_err(|error| error.to_string())?;
-        read_checked(snapshot.bytes, |state| machine.install_state(state))
-            .map_err(|error| error.to_string())??;
+        let extras = GroupExtras::read(&mut snapshot.bytes, snapshot.extras_bytes).map_err(|error| {
+            match error.kind() {
+                ErrorKind::InvalidData | ErrorKind::UnexpectedEof => StateError::unreadable(error),
+                _ => StateError::of_file(error),
+            }
+        })?;
+        read_checked(snapshot.bytes, |state| machine.install_state(state)).map_err(StateError::of_file)??;
         machine.inherit(GroupExtras { source: source.or(extras.source), ..extras });
         if snapshot.index == 0 {
             return Ok(Self { machine, index: 0, bytes });
@@ -197,13 +224,18 @@ impl LoadedSeed {
     }
 
     /// Writes the state as the first snapshot of a replica. Blocks.
-    fn store(self, setup: &Setup, label: Label, now: Option<Time>) -> Result<Box<InitialSnapshot>, String> {
+    fn store(
+        self,
+        setup: &Setup,
+        label: Label,
+        now: Option<Time>,
+    ) -> Result<Box<InitialSnapshot>, StateError> {
         let Self { machine, index, bytes } = self;
         let last = LogId::new(LeaderId { term: 0, node_id: label.replica_id }, index);
         machine.begin(last, label.initial_members.clone(), now)?;
 
         let stored = snapshot_files::store(setup, label.replica_id.since, machine.freeze()?, Some(bytes));
-        let bytes = stored.map_err(|error| error.to_string())?;
+        let bytes = stored.map_err(StateError::of_snapshot)?;
         Ok(Box::new(InitialSnapshot { label, machine, snapshot: (last, bytes) }))
     }
 }

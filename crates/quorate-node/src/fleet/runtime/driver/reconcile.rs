@@ -74,8 +74,8 @@ impl OpenedReplicas {
                 opened.orphans.push(stored.key);
                 continue;
             }
-            let label = Label::decode(&stored.label)
-                .map_err(|cause| StateError::unreadable(cause).context("a replica cannot be read"))?;
+            let label =
+                Label::decode(&stored.label).map_err(|error| error.context("a replica cannot be read"))?;
             match GroupReplica::open(setup, &label, &stored, progress) {
                 Ok(replica) => drop(opened.replicas.insert(stored.key, replica)),
                 Err(error) if error.is_transient() => return Err(error),
