@@ -70,7 +70,7 @@ async fn ranges(program: &Path, deleted: usize) -> [f64; 2] {
 }
 
 async fn puts(program: &Path, watches: usize) -> f64 {
-    quorate_server::descriptors::raise_limit();
+    quorate_service::extension::raise_descriptor_limit();
     let (server, client) = start(program, "memory");
     let mut open = Vec::new();
     for number in 0..watches {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use prost::bytes::Bytes;
-use quorate_node::MemberKind;
+use quorate_node::membership::MemberKind;
 use quorate_server::client::{Client, Consistency};
 
 use crate::cluster::{KeyValueClient, START_MAX, Servers, Store, addresses};

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    #[allow(deprecated, reason = "old applications still grant a vote that way")]
+    #[allow(deprecated, reason = "openraft has this method")]
     fn a_vote_is_committed_in_place() {
         let mut vote: Vote<Std> = Vote::new(1, 2);
         assert_eq!((vote.leader_id(), vote.is_committed()), (&Std::new(1, 2), false));

@@ -184,7 +184,3 @@ pub struct Reply<T> {
 
 /// The number of a write to the log store; 0 means that there is nothing to wait for.
 pub type WriteSeq = u64;
-
-/// Former name of [`PurgeWatermark`].
-#[deprecated(note = "renamed to `PurgeWatermark`")]
-pub type Held<L> = PurgeWatermark<L>;

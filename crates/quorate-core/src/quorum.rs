@@ -271,15 +271,3 @@ impl<N: NodeId> Display for InvalidQuorums<N> {
 }
 
 impl<N: NodeId> core::error::Error for InvalidQuorums<N> {}
-
-/// Whether the nodes for which `has` returns true are a majority of every voter set.
-#[deprecated(note = "use `Membership::is_quorum`, which knows the rules of a membership")]
-pub fn is_quorum<N: NodeId>(configs: &[BTreeSet<N>], has: impl Fn(&N) -> bool) -> bool {
-    Membership::new(configs.to_vec(), []).is_quorum(Quorum::Write, has)
-}
-
-/// The greatest value that a majority of every voter set has reached; `at` returns the value of each node.
-#[deprecated(note = "use `Membership::reached`, which knows the rules of a membership")]
-pub fn reached<N: NodeId, T: PartialOrd + Clone>(configs: &[BTreeSet<N>], at: impl Fn(&N) -> T) -> Option<T> {
-    Membership::new(configs.to_vec(), []).reached(at)
-}

@@ -80,15 +80,6 @@ impl<L: RaftLeaderId> Replica<L> {
         self.voter_attributes = voter_attributes.into_iter().filter(is_special).collect();
     }
 
-    /// Former name of [`set_voter_attributes`](Self::set_voter_attributes).
-    #[deprecated(note = "renamed to `set_voter_attributes`")]
-    pub fn set_standings(
-        &mut self,
-        voter_attributes: impl IntoIterator<Item = (L::NodeId, VoterAttributes)>,
-    ) {
-        self.set_voter_attributes(voter_attributes)
-    }
-
     /// The voter attributes of a node.
     pub(crate) fn attributes_of(&self, id: &L::NodeId) -> VoterAttributes {
         self.voter_attributes.get(id).copied().unwrap_or_default()
@@ -277,12 +268,6 @@ impl<L: RaftLeaderId> Replica<L> {
         Some(PurgeWatermark { vote: self.vote.clone(), end })
     }
 
-    /// Former name of [`purge_watermark`](Self::purge_watermark).
-    #[deprecated(note = "renamed to `purge_watermark`")]
-    pub fn held(&mut self) -> Option<PurgeWatermark<L>> {
-        self.purge_watermark()
-    }
-
     /// On a leader: the end of the entries that a node is known to hold durably.
     pub(crate) fn durable_end_of(&self, id: &L::NodeId) -> u64 {
         if *id == self.id {
@@ -298,12 +283,6 @@ impl<L: RaftLeaderId> Replica<L> {
             self.watermark_end = watermark.end;
             self.resume_purge();
         }
-    }
-
-    /// Former name of [`set_purge_watermark`](Self::set_purge_watermark).
-    #[deprecated(note = "renamed to `set_purge_watermark`")]
-    pub fn note_held(&mut self, watermark: &PurgeWatermark<L>) {
-        self.set_purge_watermark(watermark)
     }
 
     /// The end of the entries that this node may purge, as far as others are concerned.

@@ -187,7 +187,3 @@ pub struct PeerReady {
     /// The current stream; 0 while this node does not lead. Requests of any other stream can be dropped.
     pub session: u64,
 }
-
-/// Former name of [`InternalEntry`].
-#[deprecated(note = "renamed to `InternalEntry`")]
-pub use InternalEntry as Born;

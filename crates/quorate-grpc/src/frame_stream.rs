@@ -146,23 +146,6 @@ impl Transport {
         };
         Ok(self.peer::<C>(target, node).request(lane, ttl, open).await?)
     }
-
-    /// Former name of [`open_frame_stream`](Self::open_frame_stream).
-    #[deprecated(note = "renamed to `open_frame_stream`")]
-    pub async fn open_pipe<C>(
-        &self,
-        target: &C::NodeId,
-        node: &C::Node,
-        kind: u32,
-        lane: Lane,
-        ttl: Duration,
-    ) -> Result<FrameStream, CallError>
-    where
-        C: RaftTypeConfig,
-        C::Node: PeerAddress,
-    {
-        self.open_frame_stream::<C>(target, node, kind, lane, ttl).await
-    }
 }
 
 /// Reads the kind and the lane from the request that opens a frame stream.

@@ -291,12 +291,6 @@ impl<D: Directory> Log<D> {
         Ok(self.shared.open_state()?.queued < self.shared.options.queue_bytes)
     }
 
-    /// Former name of [`is_ready`](Self::is_ready).
-    #[deprecated(note = "renamed to `is_ready`")]
-    pub fn has_room(&self) -> Result<bool, LogError> {
-        self.is_ready()
-    }
-
     /// Calls `ready` when fewer than `queue_bytes` are waiting for the disk; immediately if that is already so.
     pub fn when_ready(&self, ready: Completion) {
         let outcome = match self.shared.open_state() {
@@ -310,12 +304,6 @@ impl<D: Directory> Log<D> {
         ready(outcome);
     }
 
-    /// Former name of [`when_ready`](Self::when_ready).
-    #[deprecated(note = "renamed to `when_ready`")]
-    pub fn when_room(&self, ready: Completion) {
-        self.when_ready(ready)
-    }
-
     /// Bytes of entries that are certain to fit on the disk, as last measured by the writer.
     ///
     /// Appends beyond this are accepted, but wait in memory until there is space. Everything staged after them waits
@@ -325,21 +313,9 @@ impl<D: Directory> Log<D> {
         self.shared.available_bytes.load(Ordering::Relaxed)
     }
 
-    /// Former name of [`available_bytes`](Self::available_bytes).
-    #[deprecated(note = "renamed to `available_bytes`")]
-    pub fn room(&self) -> u64 {
-        self.available_bytes()
-    }
-
     /// Like [`Log::available_bytes`], but counts the space that [`Log::leave_free`] reserves.
     pub fn available_bytes_max(&self) -> u64 {
         self.shared.available_bytes_max.load(Ordering::Relaxed)
-    }
-
-    /// Former name of [`available_bytes_max`](Self::available_bytes_max).
-    #[deprecated(note = "renamed to `available_bytes_max`")]
-    pub fn room_max(&self) -> u64 {
-        self.available_bytes_max()
     }
 
     /// Reserves disk space for other uses, such as the next snapshot. No segment is created in advance if that would

@@ -85,7 +85,3 @@ pub use self::store::engine::check::check_storage_engine;
 pub use self::store::engine::{Slot, StorageEngine};
 #[doc(hidden)]
 pub use crate::storage::{spool::Spool, state_bytes::EncodedState};
-
-/// Former name of [`HealthProblem`].
-#[deprecated(note = "renamed to `HealthProblem`")]
-pub use HealthProblem as Illness;

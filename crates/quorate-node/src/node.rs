@@ -18,7 +18,7 @@ use bytes::Bytes;
 use quorate::sessions::RequestId;
 use quorate::watch;
 
-use crate::api::alarm::{AlarmKind, LimitUsage};
+use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
 use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::api::builder::Builder;
 use crate::api::error::{
@@ -121,7 +121,7 @@ impl<S: StateMachine> Node<S> {
     /// [`ProposeError`], which distinguishes commands that were not applied from those whose outcome is unknown. The
     /// latter means that the time was over before a leader answered.
     pub async fn propose(&self, command: S::Command) -> Result<S::Response, ProposeError> {
-        self.propose_within(command, self.request_timeout()).await
+        self.encode_and_propose(command, None, self.request_timeout()).await
     }
 
     /// Proposes several commands at once, and returns the result of each, in order. Much cheaper than as many calls of
@@ -152,7 +152,12 @@ impl<S: StateMachine> Node<S> {
     ///
     /// [`ReadError`]. `read` was not called.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
-        self.read_within(read, self.request_timeout()).await
+        let within = self.request_timeout();
+        if S::IS_ON_DISK {
+            return Box::pin(self.read_between_transactions(read, within)).await;
+        }
+        self.inner.wait_linearizable(within).await?;
+        self.read_whole(read)
     }
 
     /// Reads the current state of this node, which may lack commands that other nodes have acknowledged.
@@ -163,42 +168,11 @@ impl<S: StateMachine> Node<S> {
         let _no_transaction = S::IS_ON_DISK.then(|| self.state.transactions.read_blocking());
         read(&self.state.read())
     }
-}
 
-/// # Timeouts
-///
-/// Requests take at most the builder's [`request_timeout`](Builder::request_timeout), unless you use one of these methods.
-impl<S: StateMachine> Node<S> {
     /// Returns a handle of the same node whose requests take at most `timeout`, and never longer than the builder's
     /// timeouts allow. For callers that stop waiting earlier than the node does, but need the reason of a failure.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
-    }
-
-    /// As [`propose`](Self::propose), within the given time.
-    ///
-    /// # Errors
-    ///
-    /// As [`propose`](Self::propose).
-    pub async fn propose_within(
-        &self,
-        command: S::Command,
-        within: Duration,
-    ) -> Result<S::Response, ProposeError> {
-        self.encode_and_propose(command, None, within).await
-    }
-
-    /// As [`read`](Self::read), within the given time.
-    ///
-    /// # Errors
-    ///
-    /// As [`read`](Self::read).
-    pub async fn read_within<T>(&self, read: impl FnOnce(&S) -> T, within: Duration) -> Result<T, ReadError> {
-        if S::IS_ON_DISK {
-            return Box::pin(self.read_between_transactions(read, within)).await;
-        }
-        self.inner.wait_linearizable(within).await?;
-        self.read_whole(read)
     }
 }
 
@@ -395,7 +369,7 @@ impl<S: StateMachine> Node<S> {
     /// checks, also of [log-only](Builder::log_only) nodes. Cancellation safe.
     ///
     /// A node that is new, upgraded or rebooted also waits up to five seconds until it has stored the cluster's [time](crate::Time).
-    /// One that joins to replace the voter of its [machine](crate::id_on_machine) waits until its promotion is granted or refused.
+    /// One that joins to replace the voter of its [machine](crate::membership::id_on_machine) waits until its promotion is granted or refused.
     /// The node of a [fleet](crate::fleet) is ready only after each replica that it had at its start has loaded and caught up.
     ///
     /// # Errors
@@ -449,7 +423,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// `check` is called whenever the [status](Self::status) is read, and once a second, so it must not block.
     pub fn raise_while(&self, kind: AlarmKind, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
-        self.inner.checks.add(kind, Arc::new(check));
+        self.inner.checks.add(Arc::new(move || check().map(|text| Alarm::new(kind, text))));
     }
 
     /// Shows a limit of the application in the metrics `quorate_limit_used` and `quorate_limit_max`, and raises
@@ -779,7 +753,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Takes a backup on this node: a snapshot with every command that was acknowledged before this call. Works on any
     /// member that serves reads, while commands go on. Read the backup where blocking is allowed, and write it to a
-    /// [`BackupFile`](crate::BackupFile).
+    /// [`BackupFile`](crate::recovery::BackupFile).
     ///
     /// Waits as long as the snapshot takes. Cancellation safe.
     ///
@@ -791,7 +765,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Takes a [`backup`](Self::backup), and writes it to this file, which appears once it is complete, verified and
-    /// durable. Returns what it holds. [`restore`](crate::restore) begins a new cluster with it.
+    /// durable. Returns what it holds. [`restore`](crate::recovery::restore) begins a new cluster with it.
     ///
     /// If the future is dropped, the file may still be written.
     ///
@@ -891,8 +865,8 @@ impl<S: StateMachine> Node<S> {
     }
 }
 
-// Plumbing for `quorate-service`, and former names. The released methods must stay, so `cargo xtask contract` still sees them.
-#[cfg_attr(not(contract), doc(hidden))]
+// These methods only connect the node with `quorate-service`.
+#[doc(hidden)]
 impl<S: StateMachine> Node<S> {
     /// Returns a handle of the same node that does not know the types of the application. It can do everything but propose
     /// commands and read the state. For code that serves nodes with different state machines.
@@ -922,32 +896,27 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Whether this node has no link with the leader, and another member confirms that its [`metadata`](Self::metadata) is current.
-    #[doc(hidden)]
     pub async fn relay_confirms_metadata(&self) -> bool {
         self.inner.relay_confirms_metadata(self.request_timeout()).await
     }
 
     /// Stretches a limit for calls between members, if the election timeout is longer than by default.
-    #[doc(hidden)]
     pub fn scaled_timeout(&self, limit: Duration) -> Duration {
         self.inner.local.timeouts().scaled(limit)
     }
 
     /// Whether this node of a fleet is known to have applied every [enforced](Self::enforce_metadata) change of the metadata.
-    #[doc(hidden)]
     pub fn has_metadata_lease(&self) -> bool {
         self.inner.reads.has_metadata_lease()
     }
 
     /// Renews the metadata lease of this node of a fleet, until the future is dropped.
-    #[doc(hidden)]
     pub async fn keep_metadata_lease(&self) {
         self.inner.keep_metadata_lease().await;
     }
 
     /// Waits until each node has applied the committed metadata, or has lost its lease. If that would take longer than `within`, the
     /// error is the rest of the wait.
-    #[doc(hidden)]
     pub async fn enforce_metadata(&self, within: Duration) -> Result<(), Duration> {
         self.inner.enforce_metadata(within).await
     }
@@ -972,47 +941,6 @@ impl<S: StateMachine> Node<S> {
     /// [`backup_to`](Self::backup_to) does this itself.
     pub fn note_backup(&self, age: Duration) {
         self.inner.history_store.note_backup(age);
-    }
-
-    /// Whether the cluster accepts [idempotency keys](Self::propose_with_key): always, because all supported releases read them.
-    ///
-    /// # Errors
-    ///
-    /// None.
-    pub async fn accepts_idempotency_keys(&self) -> Result<bool, ProposeError> {
-        Ok(true)
-    }
-
-    /// Former name of [`metadata`](Self::metadata).
-    #[deprecated(note = "renamed to `metadata`")]
-    pub fn annex(&self) -> ReplicatedMetadata {
-        self.metadata()
-    }
-
-    /// Former name of [`set_metadata`](Self::set_metadata).
-    #[deprecated(note = "renamed to `set_metadata`")]
-    pub async fn set_annex(&self, revision: u64, bytes: impl Into<Bytes>) -> Result<bool, ProposeError> {
-        self.set_metadata(revision, bytes).await
-    }
-
-    /// Former name of [`fetch_members`](Self::fetch_members).
-    ///
-    /// # Errors
-    ///
-    /// The same.
-    #[deprecated(note = "renamed to `fetch_members`")]
-    pub async fn members_of_leader(&self) -> Result<Members, ReadError> {
-        self.fetch_members().await
-    }
-
-    /// Former name of [`bootstrap`](Self::bootstrap).
-    ///
-    /// # Errors
-    ///
-    /// The same.
-    #[deprecated(note = "renamed to `bootstrap`")]
-    pub async fn init(&self) -> Result<(), BootstrapError> {
-        self.bootstrap().await
     }
 }
 

@@ -1,6 +1,8 @@
 //! What a node reports to operators: alarms, and the status of all members.
 
-use quorate_node::{AlarmKind, Member, Node, Role, Status, Uid};
+use quorate_node::membership::{Member, Uid};
+use quorate_node::monitoring::Role;
+use quorate_node::{AlarmKind, Node, Status};
 
 use crate::common::{Place, Words, add, leader_of, numbered, repeat, until, within, world};
 

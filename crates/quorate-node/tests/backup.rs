@@ -7,9 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::{
-    BackupError, BackupFile, BackupInfo, Node, NodeId, ProposeError, RecoverError, inspect, recover, restore,
-};
+use quorate_node::recovery::{BackupError, BackupFile, BackupInfo, RecoverError, inspect, recover, restore};
+use quorate_node::{Node, NodeId, ProposeError};
 
 use crate::common::sums::Sum;
 use crate::common::{Place, Words, add, copy, numbered, within, words, world};
@@ -179,7 +178,7 @@ async fn the_newest_survivor_goes_on_without_the_majority() {
 
     // An old member that comes back reaches no majority, and changes nothing.
     let old = place.restart(2).await;
-    let error = within(old.propose_within("split".into(), Duration::from_secs(2))).await.unwrap_err();
+    let error = within(old.with_timeout(Duration::from_secs(2)).propose("split".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAccepted(_) | ProposeError::Stopped(_)), "{error}");
     within(old.abort()).await;
     let other = joined(&place, 2, 1).await;
@@ -242,7 +241,7 @@ async fn an_interrupted_recovery_is_repeated() {
     recover(place.dir(1), &[], 0, Words::default()).unwrap();
     copy(&place.dir(1).join("identity"), &half.join("identity"));
     let node = place.start(Node::builder(1, &half, place.addr(6))).await;
-    let error = within(node.propose_within("w".into(), Duration::from_secs(2))).await.unwrap_err();
+    let error = within(node.with_timeout(Duration::from_secs(2)).propose("w".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAccepted(_)), "{error}");
     within(node.abort()).await;
     for _ in 0..2 {

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_host::fs;
+use quorate_node::membership::{BootstrapError, JoinError, Member, MemberKind, MembershipError, Uid};
+use quorate_node::monitoring::Role;
 use quorate_node::testing::World;
-use quorate_node::{
-    BootstrapError, JoinError, Member, MemberKind, MembershipError, Node, ProposeError, Role, StartError,
-    StopReason, Uid,
-};
+use quorate_node::{Node, ProposeError, StartError, StopReason};
 
 use crate::common::{
     DEADLINE, Place, Words, add, copy, leader_of, numbered, refused, repeat, within, words, world,
@@ -407,7 +406,8 @@ async fn proposals_whose_callers_gave_up_count_until_they_are_applied() {
     within(nodes[1].abort()).await;
     // These proposals are in the leader's log, and wait for the other voter.
     for number in 0..4 {
-        let error = within(nodes[0].propose_within(format!("w{number}"), second / 1000)).await.unwrap_err();
+        let error =
+            within(nodes[0].with_timeout(second / 1000).propose(format!("w{number}"))).await.unwrap_err();
         assert!(matches!(error, ProposeError::OutcomeUnknown(_)), "{error}");
     }
     let error = within(nodes[0].propose("one too many".into())).await.unwrap_err();

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_node::errors::NotAccepted;
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{Builder, Node, NotAccepted, ProposeError};
+use quorate_node::{Builder, Node, ProposeError};
 
 use crate::common::{Place, Words, leader_of, numbered, until, within, words, world};
 

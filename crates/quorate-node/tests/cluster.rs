@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_node::{MemberKind, Node, ProposeError, ReadError, Role, StopReason};
+use quorate_node::membership::MemberKind;
+use quorate_node::monitoring::Role;
+use quorate_node::{Node, ProposeError, ReadError, StopReason};
 
 use crate::common::{DEADLINE, Place, add, leader_of, numbered, until, within, words, world};
 
@@ -240,9 +242,10 @@ async fn without_a_majority_nothing_is_accepted_and_stale_reads_go_on() {
     within(nodes[0].abort()).await;
     within(nodes[1].abort()).await;
     // If the lease has only just ended, the node may still have accepted the proposal. Then the outcome is unknown.
-    let refused = within(nodes[2].propose_within("second".into(), Duration::from_secs(3))).await.unwrap_err();
+    let refused =
+        within(nodes[2].with_timeout(Duration::from_secs(3)).propose("second".into())).await.unwrap_err();
     assert!(matches!(refused, ProposeError::NotAccepted(_) | ProposeError::OutcomeUnknown(_)), "{refused}");
-    let refused = within(nodes[2].read_within(|_| (), Duration::from_secs(2))).await.unwrap_err();
+    let refused = within(nodes[2].with_timeout(Duration::from_secs(2)).read(|_| ())).await.unwrap_err();
     assert!(matches!(refused, ReadError::NoLeader(_)), "{refused}");
     assert!(nodes[2].read_stale(|words| words.0.contains("first")));
 }

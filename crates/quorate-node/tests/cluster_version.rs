@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::fleet::Placement;
+use quorate_node::recovery::{recover, restore};
 use quorate_node::testing::World;
-use quorate_node::{AlarmKind, Builder, Node, NodeId, recover, restore};
+use quorate_node::{AlarmKind, Builder, Node, NodeId};
 
 use crate::common::{Place, Words, fleet, refused, until, within, words, world};
 

@@ -94,7 +94,7 @@ async fn a_program_that_would_not_start_fails_its_replay() {
     node.snapshot().await.unwrap();
     node.propose(First::Add(1)).await.unwrap();
     node.shutdown().await;
-    assert_refused(quorate_node::replay(place.dir(1), Count::<Renamed>::new()), "variant `Sub`");
+    assert_refused(quorate_node::divergence::replay(place.dir(1), Count::<Renamed>::new()), "variant `Sub`");
 }
 
 #[tokio::test(crate = "world")]
@@ -201,9 +201,9 @@ async fn an_older_version_neither_starts_nor_recovers_nor_restores() {
     let (file, cause) = (place.path("backup"), "the state contains commands of version 1");
     node.backup_to(&file).await.unwrap();
     node.shutdown().await;
-    assert_refused(quorate_node::recover(place.dir(1), &[], 0, Count::<First>::new()), cause);
-    assert_refused(quorate_node::restore(&file, place.dir(2), 2, Count::<First>::new()), cause);
-    quorate_node::restore(&file, place.dir(2), 2, newer()).unwrap();
+    assert_refused(quorate_node::recovery::recover(place.dir(1), &[], 0, Count::<First>::new()), cause);
+    assert_refused(quorate_node::recovery::restore(&file, place.dir(2), 2, Count::<First>::new()), cause);
+    quorate_node::recovery::restore(&file, place.dir(2), 2, newer()).unwrap();
     for id in [1, 2] {
         assert_refused(place.builder(id).start(Count::<First>::new()).await, cause);
     }

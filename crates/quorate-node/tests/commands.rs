@@ -4,9 +4,10 @@ use std::fmt::Debug;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use quorate_node::errors::{NotAccepted, OutcomeUnknown};
+use quorate_node::monitoring::EntryId;
 use quorate_node::{
-    Builder, EntryId, Format, Node, NotAccepted, OutcomeUnknown, ProposeError, ReadError, Snapshot,
-    StartError, StateMachine, StopReason,
+    Builder, Format, Node, ProposeError, ReadError, Snapshot, StartError, StateMachine, StopReason,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -82,7 +83,7 @@ async fn pair<P: Program>(place: &Place) -> [Node<Kept<P>>; 2] {
 }
 
 async fn kept<P: Program>(node: &Node<Kept<P>>) -> Vec<P::Command> {
-    within(node.read_within(|kept| kept.0.clone(), DEADLINE)).await.unwrap()
+    within(node.read(|kept| kept.0.clone())).await.unwrap()
 }
 
 /// A type with optional fields.
@@ -257,7 +258,7 @@ async fn a_new_variant_waits_for_the_last_member_to_be_upgraded() {
     // outcome can remain unknown.
     let refused = || {
         repeat(
-            async || two.propose_within(NewCommand::Clear, Duration::from_secs(2)).await,
+            async || two.with_timeout(Duration::from_secs(2)).propose(NewCommand::Clear).await,
             |result| {
                 !matches!(
                     result,

@@ -129,7 +129,7 @@ async fn the_only_state_is_kept_and_stays_readable() {
             result = node.propose("rotten".to_owned()) => panic!("{result:?}"),
             () = until(|| is_stuck(&node)) => {}
         }
-        let refused = within(node.propose_within("later".to_owned(), DEADLINE / 200)).await;
+        let refused = within(node.with_timeout(DEADLINE / 200).propose("later".to_owned())).await;
         assert!(matches!(refused, Err(ProposeError::NotAccepted(_))), "{refused:?}");
         within(node.abort()).await;
         // The acknowledged words are applied again, in one batch with the command that fails.

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_host::fs;
+use quorate_node::divergence::{DivergenceKind, RefillError, Verdict, Verification};
 use quorate_node::fleet::{Fleet, GroupError, Placement};
+use quorate_node::monitoring::NotReady;
+use quorate_node::recovery::{BackupInfo, read_backup};
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{
-    AlarmKind, BackupInfo, Builder, DivergenceKind, Node, NodeId, NotReady, ReadError, RefillError,
-    StateMachine, Verdict, Verification, read_backup,
-};
+use quorate_node::{AlarmKind, Builder, Node, NodeId, ReadError, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::common::account::{Account, Order};

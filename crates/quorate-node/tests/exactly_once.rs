@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_node::errors::NotAccepted;
 use quorate_node::sessions::Client;
-use quorate_node::{Node, NotAccepted, ProposeError};
+use quorate_node::{Node, ProposeError};
 use tokio::task::JoinSet;
 
 use crate::common::sums::Sum;
@@ -27,7 +28,7 @@ async fn cluster(place: &Place) -> Vec<Node<Sum>> {
 }
 
 async fn total(node: &Node<Sum>) -> u64 {
-    within(node.read_within(|counter| counter.0, DEADLINE)).await.unwrap()
+    within(node.read(|counter| counter.0)).await.unwrap()
 }
 
 /// Callers on two nodes count while leadership moves, and the third node dies and comes back whenever it leads.

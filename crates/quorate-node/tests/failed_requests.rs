@@ -5,10 +5,10 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_node::{
-    AlarmKind, BootstrapError, JoinError, Member, MembershipError, Node, NotAccepted, ProposeError,
-    ReadError, Role, StopReason, Uid,
-};
+use quorate_node::errors::NotAccepted;
+use quorate_node::membership::{BootstrapError, JoinError, Member, MembershipError, Uid};
+use quorate_node::monitoring::Role;
+use quorate_node::{AlarmKind, Node, ProposeError, ReadError, StopReason};
 
 use crate::common::sums::{HookedSum, Step};
 use crate::common::{Place, repeat, until, within, world};
@@ -163,6 +163,7 @@ async fn a_command_whose_time_ends_while_its_node_connects_was_not_accepted() {
     let here = world::machine().address();
     world::current().cut(here, here);
     let follower = place.restart(2).await;
-    let error = within(follower.propose_within("w".into(), Duration::from_millis(200))).await.unwrap_err();
+    let error =
+        within(follower.with_timeout(Duration::from_millis(200)).propose("w".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAccepted(NotAccepted::LeaderUnreachable { .. })), "{error}");
 }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_node::fleet::Placement;
+use quorate_node::membership::MembershipError;
 use quorate_node::testing::{ManyGroups, Program, TestCluster};
-use quorate_node::{Builder, MembershipError, NodeId};
+use quorate_node::{Builder, NodeId};
 use tokio::time::{Instant, timeout};
 
 use crate::common::fleet::{fleets_with, write};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_node::events::{FeedError, Subscription};
 use quorate_node::testing::TestCluster;
-use quorate_node::{Disk, FeedError, NodeId, Subscription};
+use quorate_node::{Disk, NodeId};
 
 use crate::common::timers::{FAILING, FiledTimers, Timers, WithTimers};
 

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_node::errors::NotAccepted;
+use quorate_node::recovery::restore;
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{Disk, IdempotencyKey, NodeId, NotAccepted, ProposeError, StateMachine, restore};
+use quorate_node::{Disk, IdempotencyKey, NodeId, ProposeError, StateMachine};
 
 use crate::common::timers::{FiledTimers, Timers, WithTimers};
 use crate::common::{Place, Words, world};
@@ -74,7 +76,6 @@ fn a_member_of_a_known_version_may_be_down_at_the_first_key() {
     cluster.kill(2);
     cluster.restart(2);
     cluster.leader();
-    assert_eq!(cluster.run(2, async |node| node.accepts_idempotency_keys().await), Ok(true));
     assert_eq!(send(&mut cluster, 2, "a".into()), Ok(1));
     cluster.restart(3);
     cluster.settle().unwrap();

@@ -3,8 +3,9 @@
 use std::collections::HashSet;
 use std::marker::PhantomData;
 
+use quorate_node::errors::NotAccepted;
 use quorate_node::testing::TestCluster;
-use quorate_node::{Format, IdempotencyKey, NotAccepted, ProposeError, StateMachine, Time};
+use quorate_node::{Format, IdempotencyKey, ProposeError, StateMachine, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

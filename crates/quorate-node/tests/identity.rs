@@ -5,10 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::{
-    AlarmKind, BootstrapError, Builder, JoinError, MembershipError, Node, NodeId, ReadError, StartError,
-    StopReason, create_cluster, recover, restore,
-};
+use quorate_node::membership::{BootstrapError, JoinError, MembershipError, create_cluster};
+use quorate_node::recovery::{recover, restore};
+use quorate_node::{AlarmKind, Builder, Node, NodeId, ReadError, StartError, StopReason};
 
 use crate::common::{Place, Words, add, copy, numbered, refused, until, within, words, world};
 
@@ -185,7 +184,10 @@ async fn a_backup_that_is_restored_on_each_machine_is_served_by_one_node_at_most
             "{alarms:?}"
         );
     }
-    assert_eq!(first.ready(Duration::from_secs(1)).await, Err(quorate_node::NotReady::OtherCluster));
+    assert_eq!(
+        first.ready(Duration::from_secs(1)).await,
+        Err(quorate_node::monitoring::NotReady::OtherCluster)
+    );
     within(fourth.abort()).await;
     let error = refused(usual(2)).await;
     assert!(

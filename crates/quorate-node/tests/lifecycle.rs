@@ -5,7 +5,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use quorate_host::fs;
-use quorate_node::{EntryId, StartError, StopReason, create_cluster};
+use quorate_node::membership::create_cluster;
+use quorate_node::monitoring::EntryId;
+use quorate_node::{StartError, StopReason};
 
 use crate::common::{Place, Words, add, copy, leader_of, numbered, refused, until, within, words, world};
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::membership::AttributesChange;
+use quorate_node::monitoring::NotReady;
 use quorate_node::testing::{Process, World};
-use quorate_node::{AlarmKind, AttributesChange, Builder, Node, NotReady};
+use quorate_node::{AlarmKind, Builder, Node};
 
 use crate::common::Words;
 use crate::common::fleet::{Lines, replica};

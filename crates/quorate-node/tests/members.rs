@@ -9,10 +9,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_grpc::{Identity, PeerStatus, Roster, Transport, TransportOptions};
 use quorate_host::{Host, fs};
-use quorate_node::{
-    AlarmKind, AttributesChange, ClusterId, Member, MemberKind, MembershipError, Node, NodeId, StartError,
-    StopReason, Uid, restore,
-};
+use quorate_node::membership::{AttributesChange, ClusterId, Member, MemberKind, MembershipError, Uid};
+use quorate_node::recovery::restore;
+use quorate_node::{AlarmKind, Node, NodeId, StartError, StopReason};
 
 use crate::common::{
     DEADLINE, Place, Words, add, copy, leader_of, numbered, refused, text_of, until, within, words, world,
@@ -186,7 +185,7 @@ async fn an_old_member_does_not_stop_a_restored_cluster() {
     expected.extend(add(&restored, numbered("new", 3)).await);
 
     let old = place.restart(3).await;
-    let is_expected = |alarm: &quorate_node::Alarm| {
+    let is_expected = |alarm: &quorate_node::monitoring::Alarm| {
         alarm.kind == AlarmKind::OtherCluster && alarm.text.contains(&cluster.to_string())
     };
     until(|| old.status().alarms.iter().any(is_expected)).await;
@@ -303,7 +302,7 @@ async fn the_starts_of_removed_members_are_forgotten() {
 async fn led_by_first(place: &Place, priorities: &[u8]) -> Vec<Node<Words>> {
     let nodes = place.cluster(priorities.len().try_into().unwrap()).await;
     for (id, priority) in (1..).zip(priorities) {
-        let mut change = quorate_node::AttributesChange::default();
+        let mut change = quorate_node::membership::AttributesChange::default();
         change.priority = Some(*priority);
         within(nodes[0].set_attributes(id, change)).await.unwrap();
     }

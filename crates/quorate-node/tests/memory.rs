@@ -115,11 +115,11 @@ async fn a_snapshot_larger_than_memory_is_built_sent_installed_and_read_back() {
     .await;
     within(two.join(&[place.addr(1)])).await.unwrap();
     within(one.promote_within(2, DEADLINE)).await.unwrap();
-    assert_eq!(within(two.read_within(|state| state.0, DEADLINE)).await.unwrap(), 7);
+    assert_eq!(within(two.read(|state| state.0)).await.unwrap(), 7);
     assert!(two.peer_counters().snapshot_bytes_received > 0, "it came as a snapshot");
     within(two.shutdown()).await;
     let two = start(builder(&place, 2)).await;
-    assert_eq!(within(two.read_within(|state| state.0, DEADLINE)).await.unwrap(), 7);
+    assert_eq!(within(two.read(|state| state.0)).await.unwrap(), 7);
     MEMORY.set_limit(usize::MAX).unwrap();
 }
 
@@ -282,7 +282,7 @@ async fn a_serde_snapshot_of_a_single_node_is_streamed_by_name() {
         within(node.snapshot()).await.unwrap();
         within(node.shutdown()).await;
         node = start(builder(&place, 1)).await;
-        let read = node.read_within(|state| (state.0.len(), state.1.0), DEADLINE).await;
+        let read = node.read(|state| (state.0.len(), state.1.0)).await;
         assert_eq!(read.unwrap(), (usize::from(has_entry), pieces));
     }
     MEMORY.set_limit(usize::MAX).unwrap();

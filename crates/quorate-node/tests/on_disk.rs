@@ -7,10 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::{
-    BackupError, Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason, has_state_on_disk,
-    inspect, recover, recover_on_disk, restore, restore_on_disk,
-};
+use quorate_node::disk::has_state_on_disk;
+use quorate_node::recovery::{BackupError, inspect, recover, recover_on_disk, restore, restore_on_disk};
+use quorate_node::{Builder, Failed, Node, NodeId, StartError, StateMachine, StopReason};
 
 use crate::common::book::{Book, OnDisk, add, cut_power, start, words};
 use crate::common::{DEADLINE, Place, Words, numbered, refused, text_of, until, within, world};
@@ -167,7 +166,7 @@ async fn lag<S: StateMachine>(
         crate::common::add(leader, numbered(&format!("{round} later"), 20)).await;
         within(leader.snapshot()).await.unwrap();
         let node = start().await;
-        within(node.read_within(|_| (), DEADLINE)).await.unwrap();
+        within(node.read(|_| ())).await.unwrap();
         let received = node.peer_counters().snapshot_bytes_received;
         if received > 0 {
             assert!(received < 100_000, "{received} bytes were sent");

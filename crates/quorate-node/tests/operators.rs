@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use quorate_host::{Host, fs};
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, HealthProblem, Placement};
+use quorate_node::recovery::{BackupError, BackupInfo};
 use quorate_node::testing::World;
-use quorate_node::{AlarmKind, BackupError, BackupInfo, Builder, NodeId, StartError};
+use quorate_node::{AlarmKind, Builder, NodeId, StartError};
 
 use crate::common::{DEADLINE, Place, Words, repeat, until, within, world};
 
@@ -236,7 +237,7 @@ async fn the_first_format_is_restored_and_any_damage_is_found() {
     assert!(matches!(newer, Err(BackupError::Io(StartError::FormatTooNew { found: 2, max: 1, .. }))));
 
     read(golden, &file).unwrap();
-    let error = quorate_node::restore(&file, place.dir(2), 2, Words::default()).unwrap_err();
+    let error = quorate_node::recovery::restore(&file, place.dir(2), 2, Words::default()).unwrap_err();
     assert!(error.to_string().contains("many groups"), "{error}");
     assert_eq!(a.restore(&file).await.unwrap().created, 2);
     assert_eq!((words(&a, 1).await, words(&a, 7).await), (vec!["1".to_owned()], vec!["7".to_owned()]));

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_node::{AttributesChange, MembershipError, Node, NodeId};
+use quorate_node::membership::{AttributesChange, MembershipError};
+use quorate_node::{Node, NodeId};
 
 use crate::common::{Place, Words, add, numbered, until, within, world};
 

@@ -172,7 +172,7 @@ async fn the_data_is_read() -> Result<()> {
 async fn the_backups_are_restored_and_imported() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node_backup = Path::new(DATA).join("node.backup");
-    quorate_node::restore(&node_backup, dir.path().join("node"), 1, Shop::default())?;
+    quorate_node::recovery::restore(&node_backup, dir.path().join("node"), 1, Shop::default())?;
     let node = builder(dir.path(), "node").start(Shop::default()).await?;
     assert_eq!(node.read(|shop| shop.orders.clone()).await?, [order(1)]);
     node.shutdown().await;

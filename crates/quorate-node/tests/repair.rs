@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_node::{AlarmKind, Node, ProposeError, RecoverError, StartError, recover};
+use quorate_node::recovery::{RecoverError, recover};
+use quorate_node::{AlarmKind, Node, ProposeError, StartError};
 
 use crate::common::{DEADLINE, Place, Words, add, numbered, refused, repeat, until, within, words, world};
 
@@ -119,8 +120,8 @@ async fn check_forgetful(forget: impl Fn(&Place)) {
     forget(&place);
     let (two, three) = (place.restart(2).await, place.restart(3).await);
     let wait = Duration::from_secs(3);
-    let proposals =
-        async { tokio::join!(two.propose_within("w".into(), wait), three.propose_within("w".into(), wait)) };
+    let hasty = [two.with_timeout(wait), three.with_timeout(wait)];
+    let proposals = async { tokio::join!(hasty[0].propose("w".into()), hasty[1].propose("w".into())) };
     let (by_two, by_three) = within(proposals).await;
     for error in [by_two.unwrap_err(), by_three.unwrap_err()] {
         assert!(matches!(error, ProposeError::NotAccepted(_)), "{error}");
@@ -145,7 +146,8 @@ async fn a_damaged_majority_is_left_to_the_operator() {
     damage_log(&place, 2);
     damage_log(&place, 3);
     let restarted = [place.restart(1).await, place.restart(2).await, place.restart(3).await];
-    let error = within(restarted[1].propose_within("w".into(), Duration::from_secs(3))).await.unwrap_err();
+    let error =
+        within(restarted[1].with_timeout(Duration::from_secs(3)).propose("w".into())).await.unwrap_err();
     assert!(matches!(error, ProposeError::NotAccepted(_)), "{error}");
     let (_, quorum) = within(restarted[0].survey()).await;
     assert_eq!((quorum.can_commit, quorum.could_elect), (Some(false), Some(false)));
@@ -201,7 +203,7 @@ async fn check_log_only(lose: impl Fn(&Place)) {
 
     // Only node 1 has the words now. With a snapshot of it, node 3 would acknowledge what it does not have.
     let third = place.start(with(place.builder(3))).await;
-    let left = within(nodes[0].propose_within("on one disk".into(), Duration::from_secs(3))).await;
+    let left = within(nodes[0].with_timeout(Duration::from_secs(3)).propose("on one disk".into())).await;
     assert!(left.is_err() && is_repairing(&third), "{left:?}");
 
     let two = place.start(with(place.builder(2))).await;

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate_host::fs;
+use quorate_node::divergence::{DivergenceKind, ReplayVerdict, replay, replay_on_disk};
 use quorate_node::fleet::{self, Fleet, Placement};
-use quorate_node::{DivergenceKind, ReplayVerdict, inspect, replay, replay_on_disk};
+use quorate_node::recovery::inspect;
 
 use crate::common::account::{Account, Order};
 use crate::common::book::{self, Book};

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_host::fs;
+use quorate_node::membership::MemberKind;
+use quorate_node::recovery::{inspect, restore};
 use quorate_node::testing::{Process, SimulatedMachine, World};
 use quorate_node::tls::{Authority, TlsFiles};
-use quorate_node::{Builder, MemberKind, Node, NodeId, inspect, restore};
+use quorate_node::{Builder, Node, NodeId};
 use tokio::time::timeout;
 
 use crate::common::Words;

@@ -373,7 +373,10 @@ fn a_transfer_on_slow_disks_is_not_reported_as_refused() {
         let Handle::Node(node) = handle else { unreachable!() };
         node.transfer_leader(2).await
     });
-    assert!(matches!(result, Ok(()) | Err(quorate_node::MembershipError::OutcomeUnknown(_))), "{result:?}");
+    assert!(
+        matches!(result, Ok(()) | Err(quorate_node::membership::MembershipError::OutcomeUnknown(_))),
+        "{result:?}"
+    );
     cluster.assert_writes_within(2, 30);
     assert_eq!(cluster.leader(2).0, 2);
 }

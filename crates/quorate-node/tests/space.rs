@@ -8,9 +8,10 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use quorate_grpc::Incoming;
 use quorate_host::{Host, fs};
+use quorate_node::Node;
+use quorate_node::errors::NotAccepted;
 use quorate_node::fleet::{Fleet, Limits, Placement};
 use quorate_node::testing::World;
-use quorate_node::{Node, NotAccepted};
 use tokio::io::{AsyncReadExt as _, copy, split};
 use tokio::sync::Notify;
 

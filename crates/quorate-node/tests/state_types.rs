@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use quorate_node::divergence::{Verdict, replay};
 use quorate_node::fleet::{Fleet, GroupSnapshot, Placement};
+use quorate_node::recovery::{read_backup, restore};
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{AlarmKind, Snapshot, StateMachine, Verdict, read_backup, replay, restore};
+use quorate_node::{AlarmKind, Snapshot, StateMachine};
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 

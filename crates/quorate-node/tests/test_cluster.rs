@@ -9,10 +9,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
+use quorate_node::errors::NotAccepted;
 use quorate_node::testing::{Program, Search, TestCluster, TestFailure, World};
-use quorate_node::{
-    Batch, DiskStateMachine, Failed, Feed, Node, NotAccepted, ProposeError, StateMachine, Time,
-};
+use quorate_node::{Batch, DiskStateMachine, Failed, Feed, Node, ProposeError, StateMachine, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::common::sums::Sum;

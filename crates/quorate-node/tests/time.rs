@@ -307,8 +307,8 @@ async fn time_and_metadata_continue_after_a_restore_and_a_recovery() {
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
     world::machine().set_wall_clock_offset(-YEAR_MS);
-    quorate_node::recover(place.dir(1), &[], 0, Timers::default()).unwrap();
-    quorate_node::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
+    quorate_node::recovery::recover(place.dir(1), &[], 0, Timers::default()).unwrap();
+    quorate_node::recovery::restore(place.path("backup"), place.dir(2), 2, Timers::default()).unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start(Timers::default()).await.unwrap();
         assert_eq!(node.metadata().bytes, b"metadata"[..]);
@@ -326,8 +326,9 @@ async fn time_and_metadata_continue_after_a_restore_and_a_recovery_on_disk() {
     node.set_metadata(0, "metadata").await.unwrap();
     node.backup_to(place.path("backup")).await.unwrap();
     node.shutdown().await;
-    quorate_node::recover_on_disk(place.dir(1), &[], 0, FiledTimers::open).unwrap();
-    quorate_node::restore_on_disk(place.path("backup"), place.dir(2), 2, FiledTimers::open).unwrap();
+    quorate_node::recovery::recover_on_disk(place.dir(1), &[], 0, FiledTimers::open).unwrap();
+    quorate_node::recovery::restore_on_disk(place.path("backup"), place.dir(2), 2, FiledTimers::open)
+        .unwrap();
     for id in [1, 2] {
         let node = place.builder(id).start_on_disk(FiledTimers::open).await.unwrap();
         assert!(node.metadata().bytes == "metadata" && node.time() >= Some(before));

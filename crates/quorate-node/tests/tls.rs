@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
 use quorate_host::{Host, fs};
+use quorate_node::monitoring::Role;
 use quorate_node::tls::{Authority, ServerTls, TlsFiles};
-use quorate_node::{AlarmKind, Builder, Node, NodeId, Role, StartError};
+use quorate_node::{AlarmKind, Builder, Node, NodeId, StartError};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::time_provider::TimeProvider;

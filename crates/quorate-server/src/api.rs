@@ -17,7 +17,7 @@ pub use quorate_service::api::{
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::machine::{Command, Expect};
+use crate::machine::Expect;
 pub use crate::requests::{
     KeyInfo, KeyInfoPage, LeaseInfo, LeasePage, LeaseSummary, LeaseUsage, PrefixDeleted, TTL_MS_MAX,
     TokenUsage, Transacted, TransactionRequest,
@@ -32,7 +32,7 @@ pub const LEASE_HEADER: &str = "quorate-lease";
 /// Response header: time until the key that was read expires, in milliseconds. Absent if it is permanent.
 pub const REMAINING_HEADER: &str = "quorate-remaining-ms";
 
-/// Response header of servers that accept batches: the version of their format, [`BATCH_FORMAT`].
+/// Response header of every node: the version of the format of batches, [`BATCH_FORMAT`]. It tells a node from a proxy.
 pub const BATCH_HEADER: &str = "quorate-batch";
 
 /// Version of the format of batches. Version 1 had no batches of reads, version 2 no request ids.
@@ -292,22 +292,6 @@ impl fmt::Display for EventId {
     }
 }
 
-impl Write {
-    /// The same write in JSON. `None` for a command that has no such form.
-    pub fn of(command: &Command) -> Option<Self> {
-        match command {
-            Command::Put { key, value } => Some(Self::Put { key: key.clone(), value: value.as_ref().into() }),
-            Command::Delete { key } => Some(Self::Delete { key: key.clone() }),
-            Command::Cas { key, expect, value } => Some(Self::Cas(CasRequest {
-                key: key.clone(),
-                expect: expect.into(),
-                value: value.as_ref().into(),
-            })),
-            _ => None,
-        }
-    }
-}
-
 /// Decodes at most [`BATCH_MAX`] elements. A decoded write takes far more memory than its shortest JSON, so the limit for
 /// the body is not enough.
 fn limited<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
@@ -380,8 +364,8 @@ mod tests {
     fn a_batch_is_easy_to_type_and_limited() {
         let text = r#"{"writes": [{"put": {"key": "k", "value": {"text": "v"}}}, {"delete": {"key": "k"}}]}"#;
         let request: BatchRequest = serde_json::from_str(text).unwrap();
-        let put = Command::Put { key: "k".into(), value: "v".into() };
-        assert_eq!(request.writes, [Write::of(&put).unwrap(), Write::Delete { key: "k".into() }]);
+        let put = Write::Put { key: "k".into(), value: b"v"[..].into() };
+        assert_eq!(request.writes, [put, Write::Delete { key: "k".into() }]);
         let many = |count| BatchRequest {
             writes: vec![Write::Delete { key: "k".into() }; count],
             requests: Vec::new(),

@@ -1,7 +1,6 @@
 //! The binary form of batches, in which values need no base64.
 //!
-//! A client names [`MEDIA_TYPE`] in `Accept`. Once a server has responded in this form, the client sends its writes in it too. A body is a
-//! series of values in postcard:
+//! A client names [`MEDIA_TYPE`] in `Accept`, and for writes also in `Content-Type`. A body is a series of values in postcard:
 //!
 //! - A request has a request id and a [`BatchWrite`] for each write. The keys of a batch of reads stay in JSON.
 //! - A response has the status and the bytes of the body for each operation. With the status 200, that is a `Written`, a `Deleted` or a

@@ -191,13 +191,9 @@ impl Client {
         query.extend(token.as_deref().map(|token| ("token", token)));
         query.extend(consistency.param());
         let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(&query).finish();
-        // Earlier versions know only GET.
-        let (method, query, body) = match form.len() <= QUERY_BYTES_MAX {
-            true => (Method::GET, query, None),
-            false => (Method::POST, Vec::new(), Some((form.into(), "application/x-www-form-urlencoded"))),
-        };
-        self.json(&Call::new(method, "/v1/range", CallKind::Read).with_query(query).with_body(body), None)
-            .await
+        // In a body, because three long keys do not fit into a URL.
+        let body = Some((form.into(), "application/x-www-form-urlencoded"));
+        self.json(&Call::new(Method::POST, "/v1/range", CallKind::Read).with_body(body), None).await
     }
 
     /// Watches changes to keys with a prefix: those after the given revision, or from now on if `None`.
@@ -242,7 +238,7 @@ impl Client {
         self.service.send_with(call, |attempt| self.service.deliver(call, attempt), read).await
     }
 
-    /// As [`send`](Self::send). `operation` is the same request as a part of a batch, and `T` its result in a binary one.
+    /// As [`send`](Self::send). `operation` is the same request as a part of a batch, and `T` its result there.
     async fn gather<T: DeserializeOwned>(
         &self,
         call: &Call<'_>,
@@ -250,7 +246,7 @@ impl Client {
         read: impl Fn(&str, HttpResponse) -> Result<T, String>,
     ) -> Result<T, ClientError> {
         check_url(call)?;
-        // Whether the response to the present attempt is a part of a binary batch.
+        // Whether the response to the present attempt is a part of a batch, whose results are binary.
         let is_binary = AtomicBool::new(false);
         let read = |server: &str, response: HttpResponse| match is_binary.load(Ordering::Relaxed) {
             true => postcard::from_bytes(&response.content()).map_err(|error| error.to_string()),
@@ -275,10 +271,8 @@ impl Client {
             match lane.way() {
                 Way::Alone(permit) => place = permit,
                 Way::Gathered => {
-                    if let Some((response, binary)) =
-                        lane.send(*operation, attempt.id, attempt.deadline).await?
-                    {
-                        is_binary.store(binary, Ordering::Relaxed);
+                    if let Some(response) = lane.send(*operation, attempt.id, attempt.deadline).await? {
+                        is_binary.store(true, Ordering::Relaxed);
                         return Ok(response);
                     }
                 }
@@ -288,9 +282,6 @@ impl Client {
         // This future is large. Without the box, each operation of a batch would move it several times.
         let response = Box::pin(self.service.deliver(call, attempt)).await?;
         drop(place);
-        if let Some((_, lane)) = lane {
-            lane.learn(&response);
-        }
         Ok(response)
     }
 }

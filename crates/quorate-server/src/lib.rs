@@ -13,8 +13,6 @@ pub mod access;
 #[cfg(feature = "http")]
 pub mod api;
 #[cfg(feature = "http")]
-pub mod backups;
-#[cfg(feature = "http")]
 mod binary_batch;
 mod budget;
 #[cfg(feature = "http")]
@@ -22,14 +20,6 @@ mod budget;
 pub mod cli;
 #[cfg(feature = "http")]
 pub mod client;
-/// Limits on file descriptors, which client connections share with the log, the snapshots and the other members.
-#[cfg(feature = "http")]
-pub mod descriptors {
-    /// Raises the soft descriptor limit to what a server with all its connections needs, as far as the hard limit allows.
-    pub fn raise_limit() {
-        quorate_service::extension::raise_descriptor_limit();
-    }
-}
 #[cfg(feature = "disk")]
 pub mod disk;
 /// Where to find each topic in the manual, which is the folder `docs` of the repository.

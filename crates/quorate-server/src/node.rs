@@ -11,13 +11,19 @@ use futures_util::future::BoxFuture;
 use quorate::AsyncRuntime as _;
 #[cfg(feature = "disk")]
 use quorate::impls::TokioRuntime;
+use quorate_node::divergence::{Replay, ReplayError};
+use quorate_node::membership::ClusterId;
+use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
 use quorate_node::sessions::RequestId;
 use quorate_node::{
-    BackupError, BackupInfo, Builder, ClusterId, IdempotencyKey, Node, NodeId, ProposeError, ReadError,
-    RecoverError, Recovered, Replay, ReplayError, StartError, StateMachine as _, Survivor,
+    Builder, IdempotencyKey, Node, NodeId, ProposeError, ReadError, StartError, StateMachine as _,
 };
 #[cfg(feature = "disk")]
-use quorate_node::{Disk, DiskStateMachine as _, NotAccepted, recover_on_disk, restore_on_disk};
+use quorate_node::{
+    Disk, DiskStateMachine as _,
+    errors::NotAccepted,
+    recovery::{recover_on_disk, restore_on_disk},
+};
 pub use quorate_service::config::StatePlace;
 use quorate_service::extension::{Application, Hosted, Profile};
 #[cfg(feature = "disk")]
@@ -123,15 +129,17 @@ impl Application for KeyValueApplication {
         match place {
             #[cfg(feature = "disk")]
             StatePlace::Disk => restore_on_disk(file, dir, id, KeyValueOnDisk::open),
-            _ => quorate_node::restore(file, dir, id, KeyValue::default()),
+            _ => quorate_node::recovery::restore(file, dir, id, KeyValue::default()),
         }
     }
 
     fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
         let replay = match (StatePlace::of(dir), backup) {
             #[cfg(feature = "disk")]
-            (StatePlace::Disk, _) => quorate_node::replay_on_disk(dir, backup, KeyValueOnDisk::open),
-            _ => quorate_node::replay(dir, KeyValue::default()),
+            (StatePlace::Disk, _) => {
+                quorate_node::divergence::replay_on_disk(dir, backup, KeyValueOnDisk::open)
+            }
+            _ => quorate_node::divergence::replay(dir, KeyValue::default()),
         };
         Ok(vec![replay?])
     }
@@ -140,7 +148,7 @@ impl Application for KeyValueApplication {
         match StatePlace::of(dir) {
             #[cfg(feature = "disk")]
             StatePlace::Disk => recover_on_disk(dir, others, lose_entries, KeyValueOnDisk::open),
-            _ => quorate_node::recover(dir, others, lose_entries, KeyValue::default()),
+            _ => quorate_node::recovery::recover(dir, others, lose_entries, KeyValue::default()),
         }
     }
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_node::{FeedError, FeedItem, FeedReader};
+use quorate_node::events::{FeedError, FeedItem, FeedReader};
 
 use crate::budget::Buffer;
 
@@ -101,11 +101,6 @@ impl Default for ChangeFeed {
     fn default() -> Self {
         Self::starting_after(0)
     }
-}
-
-// Releases have this impl, and `cargo xtask contract` keeps it. The reader cleans up by itself.
-impl Drop for Watcher {
-    fn drop(&mut self) {}
 }
 
 impl Watcher {

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_node::divergence::Verification;
 use quorate_node::fleet::GroupId;
-use quorate_node::{AttributesChange, Members, NodeId, QuorumRule, Status, Uid, Verification};
+use quorate_node::membership::{AttributesChange, Members, QuorumRule, Uid};
+use quorate_node::{NodeId, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Token, TokenRole};
@@ -103,8 +105,8 @@ pub struct MemberId {
 #[serde(deny_unknown_fields)]
 pub(crate) struct RemoveRequest {
     pub(crate) id: NodeId,
-    /// Removes the member although groups have replicas on it. Sent only if set, because earlier versions reject the field.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Removes the member although groups have replicas on it.
+    #[serde(default)]
     pub(crate) force: bool,
 }
 
@@ -249,10 +251,6 @@ impl From<&Token> for TokenInfo {
         Self { id: token.digest.id().to_string(), role: token.role, prefix: token.prefix.clone() }
     }
 }
-
-/// Former name of [`UnhealthyGroup`].
-#[deprecated(note = "renamed to `UnhealthyGroup`")]
-pub type IllGroup = UnhealthyGroup;
 
 /// Request to `/v1/admin/verify`.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,12 +7,12 @@ use std::time::Duration;
 use axum::Router;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
+use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::fleet::{Fleet, Restored};
+use quorate_node::membership::ClusterId;
+use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
 use quorate_node::sessions::RequestId;
-use quorate_node::{
-    BackupError, BackupInfo, Builder, ClusterId, Node, NodeId, RecoverError, Recovered, Replay, ReplayError,
-    StartError, Survivor,
-};
+use quorate_node::{Builder, Node, NodeId, StartError};
 
 use crate::access::{AccessError, Digest, Token, TokenId, Tokens};
 use crate::config::StatePlace;
@@ -48,7 +48,7 @@ pub trait Application: Send + Sync + 'static {
         place: StatePlace,
     ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>>;
 
-    /// As [`quorate_node::restore`]. Blocks.
+    /// As [`quorate_node::recovery::restore`]. Blocks.
     fn restore(
         &self,
         place: StatePlace,
@@ -57,10 +57,10 @@ pub trait Application: Send + Sync + 'static {
         id: NodeId,
     ) -> Result<(ClusterId, BackupInfo), BackupError>;
 
-    /// As [`quorate_node::recover`]. Blocks.
+    /// As [`quorate_node::recovery::recover`]. Blocks.
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
 
-    /// As [`quorate_node::replay`], with a result for each state. There is a backup only for a state on disk. Blocks.
+    /// As [`quorate_node::divergence::replay`], with a result for each state. There is a backup only for a state on disk. Blocks.
     fn replay(&self, _dir: &Path, _backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
         Err(ReplayError::Failed { cause: "this program does not implement `Application::replay`".to_owned() })
     }

@@ -13,7 +13,9 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::rt::nonpoison::Mutex;
 use quorate_node::fleet::Fleet;
-use quorate_node::{Backup, BackupError, BackupFile, BackupInfo, ClusterId, Node, PartialBackup, ReadError};
+use quorate_node::membership::ClusterId;
+use quorate_node::recovery::{Backup, BackupError, BackupFile, BackupInfo, PartialBackup};
+use quorate_node::{Node, ReadError};
 use tokio::time::{Instant, sleep};
 
 use crate::application::Hosted;

@@ -25,11 +25,12 @@ use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::one_way::UnknownFields;
+use quorate_node::NodeId;
 use quorate_node::backoff::Backoff;
 use quorate_node::fleet::{GroupId, GroupSurvey};
+use quorate_node::monitoring::QuorumStatus;
 use quorate_node::sessions;
 use quorate_node::tls::ClientTls;
-use quorate_node::{NodeId, QuorumStatus};
 use rand::RngExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -593,12 +594,8 @@ impl<S> Client<S> {
                 },
                 cause,
             })?;
-        if self.http.is_foreign(server, &response) {
+        if response.is_from_other_cluster() {
             self.forget_foreign(server);
-            if response.status == StatusCode::UNAUTHORIZED {
-                let cause = format!("{server} belongs to another cluster");
-                return Err(AttemptFailure::Retry { stage: AttemptStage::REJECTED, cause });
-            }
         } else {
             self.update_route(call, server, &response);
         }
@@ -625,7 +622,7 @@ impl<S> Client<S> {
         let mut route = self.route();
         route.note_response(server);
         if let Some(leader) = response.header(LEADER_HEADER)
-            && route.reports.note_header(leader, response)
+            && route.reports.note_header(response)
         {
             self.http.assign(&route, leader, response.headers.get(CLUSTER_HEADER).cloned());
             route.follow(leader);

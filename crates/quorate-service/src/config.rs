@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use axum::http::uri::Authority;
 use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
+use quorate_node::errors::ConfigError as Invalid;
+use quorate_node::membership::id_on_machine;
 use quorate_node::secret::{HIDDEN, shown, shown_file};
 use quorate_node::tls::TlsFiles;
-use quorate_node::{Builder, ConfigError as Invalid, Node, id_on_machine, input};
+use quorate_node::{Builder, Node, input};
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +23,7 @@ pub const LISTEN: &str = "127.0.0.1:7400";
 
 /// Default address to listen on for other members.
 pub const PEER_LISTEN: &str = "127.0.0.1:7500";
-/// The same in earlier versions. Members know a node by its address, so their directories keep it.
+/// The address of a directory without [`PEER_LISTEN_FILE`], which 0.1.0 has written. Members know a node by its address.
 const PEER_LISTEN_BEFORE: &str = "127.0.0.1:7401";
 /// Maximum size of a configuration file in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -105,11 +107,6 @@ pub struct Options {
     #[arg(long, value_name = "MIB", help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_mib: Option<NonZeroU32>,
-    /// With an empty data directory: bootstrap a cluster, or join the one of the nodes in --join. The command `init` does the
-    /// same once, and can't be repeated by mistake
-    #[arg(long, hide = true, help_heading = "Addresses and cluster")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub init: bool,
     /// Peer addresses of members: at least one other node, and optionally this one. A node without a cluster joins theirs as soon as it
     /// exists, and votes once it has caught up. A node with a cluster uses them to find members that have moved, and keeps its role
     #[arg(long, value_name = "HOST:PORT,...", help_heading = "Addresses and cluster")]
@@ -369,7 +366,7 @@ pub enum ConfigError {
     },
     /// The node rejects a value.
     #[error(transparent)]
-    Node(#[from] quorate_node::ConfigError),
+    Node(#[from] quorate_node::errors::ConfigError),
 }
 
 impl Options {
@@ -436,9 +433,6 @@ impl Options {
             .command_bytes_max(COMMAND_BYTES_MAX)
             .heartbeat(Duration::from_millis(heartbeat))
             .election_timeout(Duration::from_millis(election_min), Duration::from_millis(election_max));
-        if self.init {
-            builder = builder.bootstrap();
-        }
         builder = given(builder, self.peer_advertise, Builder::advertise_addr);
         builder = given(builder, self.zone, Builder::zone);
         builder = given(builder, self.priority, Builder::priority);
@@ -494,7 +488,7 @@ impl Options {
 impl StatePlace {
     /// Where the state of a data directory is. A new one is for a state in memory.
     pub fn of(data_dir: &Path) -> Self {
-        if quorate_node::has_state_on_disk(data_dir) { Self::Disk } else { Self::Memory }
+        if quorate_node::disk::has_state_on_disk(data_dir) { Self::Disk } else { Self::Memory }
     }
 }
 
@@ -602,7 +596,6 @@ const NAMES: &[&str] = &[
     "priority",
     "log-only",
     "memory-mib",
-    "init",
     "join",
     "learner",
     "heartbeat-ms",
@@ -820,7 +813,7 @@ mod tests {
     fn flags_and_file_have_the_same_names() {
         assert_eq!(flags(), NAMES);
         let text = "id = 1\ndata = \"d\"\nstate = \"disk\"\nlisten = \"l:1\"\npeer-listen = \"p:1\"\nadvertise = \"a:1\"\n\
-             peer-advertise = \"b:1\"\ninit = true\njoin = \"b:1,c:1\"\nlearner = true\nheartbeat-ms = 1\nelection-min-ms = 5\n\
+             peer-advertise = \"b:1\"\njoin = \"b:1,c:1\"\nlearner = true\nheartbeat-ms = 1\nelection-min-ms = 5\n\
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
              skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
@@ -828,7 +821,7 @@ mod tests {
         let (_dir, path) = file(text);
         let from_file = Options::default().with_file(&path).unwrap();
         let from_flags = given(
-            "--id 1 --data d --state disk --listen l:1 --peer-listen p:1 --advertise a:1 --peer-advertise b:1 --init --join b:1,c:1 \
+            "--id 1 --data d --state disk --listen l:1 --peer-listen p:1 --advertise a:1 --peer-advertise b:1 --join b:1,c:1 \
              --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
              --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \

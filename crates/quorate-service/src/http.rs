@@ -103,11 +103,6 @@ impl Server {
         Self::start_with(listener, None, &Profile::SERVICE)
     }
 
-    /// Serves clients on this socket, over HTTPS.
-    pub fn start_secure(listener: TcpListener, tls: ServerTls) -> Self {
-        Self::start_with(listener, Some(tls), &Profile::SERVICE)
-    }
-
     /// Serves the clients of an [extension](crate::extension) on this socket, over HTTPS if `tls` is given. Pass the node to
     /// [`host`](Self::host) when it runs.
     pub fn start_with(listener: TcpListener, tls: Option<ServerTls>, profile: &'static Profile) -> Self {

@@ -10,7 +10,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::fleet::Impact;
-use quorate_node::{Alarm, AlarmKind, MemberStatus, Members, NodeId, QuorumStatus, Role, Status};
+use quorate_node::membership::{MemberStatus, Members};
+use quorate_node::monitoring::{Alarm, QuorumStatus, Role};
+use quorate_node::{AlarmKind, NodeId, Status};
 use serde::Serialize;
 
 use crate::cli::output::thousands;
@@ -206,7 +208,7 @@ impl<'a> Reports<'a> {
     fn is_planned(&self, alarm: &Alarm, nodes: &BTreeSet<NodeId>) -> bool {
         let is_new = |id: &NodeId| self.nodes.iter().any(|node| node.id == *id && node.applied.is_none());
         match alarm.kind {
-            AlarmKind::MembershipChange | AlarmKind::MixedVersions => alarm.is_usual(),
+            AlarmKind::MembershipChange | AlarmKind::MixedVersions => true,
             AlarmKind::NoLeader => self.has_leader() && nodes.iter().all(is_new),
             _ => false,
         }
@@ -236,8 +238,13 @@ impl<'a> Reports<'a> {
 /// Removes the alarms that `is_covered` accepts by their node and kind, unless they name a rare cause. Returns whether there were any.
 fn take(alarms: &mut Vec<Raised<'_>>, is_covered: impl Fn(NodeId, AlarmKind) -> bool) -> bool {
     let count = alarms.len();
-    alarms.retain(|(node, alarm)| !(alarm.is_usual() && is_covered(*node, alarm.kind)));
+    alarms.retain(|(node, alarm)| has_rare_cause(alarm) || !is_covered(*node, alarm.kind));
     alarms.len() < count
+}
+
+/// Whether the alarm may name a cause that no other report shows, such as an expired certificate.
+fn has_rare_cause(alarm: &Alarm) -> bool {
+    matches!(alarm.kind, AlarmKind::SilentMember | AlarmKind::IllGroups) && !alarm.is_shown_by_survey
 }
 
 /// What the absent members mean for the groups, and what the fleet will do about it.

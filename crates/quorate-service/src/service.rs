@@ -23,7 +23,8 @@ use quorate_host::fs::File;
 use quorate_node::fleet::{
     Fleet, Group, GroupId, Limits, Placement, Restored, StorageEngine, StreamedImport,
 };
-use quorate_node::{BackupError, Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
+use quorate_node::recovery::BackupError;
+use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -211,15 +212,15 @@ impl<S: StateMachine> Service<S> {
 
 /// The methods of both kinds of service.
 ///
-/// One public type with the handle as a second parameter would break released programs, even with a default: in
-/// `|service| Service::task(service, |node| …)`, the type of `node` would no longer be inferred.
+/// One public type with the handle as a second parameter would need more annotations, even with a default: in
+/// `|service| Service::task(service, |node| …)`, the type of `node` would not be inferred.
 macro_rules! service_methods {
     ($service:ident, $handle:ident) => {
         impl<S: StateMachine> $service<S> {
             /// Adds routes. Once the cluster has access tokens, `GET` and `HEAD` need the role `read`, and other methods the role `write`.
             ///
             /// The paths `/`, `/page.*`, `/v1/*`, `/metrics`, `/healthz` and `/readyz` are taken; axum panics at a conflict. The fallback
-            /// of the router is not used. A handler that streams a body without a length must limit it itself.
+            /// of the router is not used. A body may have at most 8 MiB, also if it is sent in chunks.
             pub fn routes(mut self, routes: impl Fn($handle<S>) -> Router + Send + Sync + 'static) -> Self {
                 self.0.routes.push(Arc::new(routes));
                 self

@@ -41,7 +41,6 @@ fn options(dir: &Path) -> Options {
         data: Some(dir.join("data")),
         peer_listen: Some("127.0.0.1:0".to_owned()),
         request_timeout_ms: Some(120_000),
-        init: true,
         ..Options::default()
     }
 }
@@ -51,7 +50,9 @@ async fn embed(service: FleetService<Sum>, dir: &Path) -> (Embedded<impl Send + 
     let address = listener.local_addr().unwrap();
     let embedded = service.embed(options(dir), address, "/ops/raft").await.unwrap();
     tokio::spawn(axum::serve(listener, embedded.router::<()>()).into_future());
-    (embedded, format!("{address}/ops/raft"))
+    let address = format!("{address}/ops/raft");
+    says(&address, "init", 0, "bootstrapped").await;
+    (embedded, address)
 }
 
 async fn says(address: &str, line: &str, exit: u8, part: &str) {
@@ -164,9 +165,10 @@ async fn only_an_accepted_import_installs_the_tokens_of_the_backup() {
     let old = tempfile::tempdir().unwrap();
     let mut process = Process::start(
         Sum::service(),
-        &format!("serve --id 1 --init --data {}/data {ANY_PORTS}", old.path().display()),
+        &format!("serve --id 1 --data {}/data {ANY_PORTS}", old.path().display()),
     );
     let (address, old) = (process.address().await, old.path().display());
+    says(&address, "init", 0, "bootstrapped").await;
     says(&address, &format!("token create --role admin --to {old}/token"), 0, "").await;
     says(&address, &format!("backup --to {old}/backup --token-file {old}/token"), 0, "").await;
     for (group_and_node, exit, output, status) in [
@@ -198,6 +200,7 @@ async fn the_program_learns_of_wrong_options_and_failed_tasks() {
     }
     let service = Sum::service().task(async |_| panic!("on purpose"));
     let embedded = tokio::spawn(service.embed(plain(), address, "/q")).await.unwrap().unwrap();
+    embedded.handle().bootstrap().await.unwrap();
     within(embedded.close_on(pending::<()>())).await;
     assert!(embedded.shutdown().await.unwrap_err().message().contains("on purpose"));
 }
@@ -224,6 +227,7 @@ async fn a_group_applies_commands_within_a_span() {
     let (dir, address) = (tempfile::tempdir().unwrap(), "127.0.0.1:0".parse().unwrap());
     let service = Service::in_groups("spans", Limits::default(), |_| InSpan);
     let embedded = service.embed(options(dir.path()), address, "/q").await.unwrap();
+    embedded.handle().node().bootstrap().await.unwrap();
     embedded.handle().create(7, Placement::voters([1])).await.unwrap();
     assert!(embedded.handle().group(7).propose(()).await.unwrap());
     embedded.shutdown().await.unwrap();

@@ -164,7 +164,7 @@ async fn the_error_for_json_in_chunks_names_the_limit_of_its_route() {
 }
 
 #[tokio::test]
-async fn a_route_of_a_service_may_raise_its_limit() {
+async fn a_route_of_a_service_cannot_raise_the_limit_of_a_body() {
     let dir = tempfile::tempdir().unwrap();
     let routes =
         |_| Router::new().route("/large", post(async |_: String| ())).layer(DefaultBodyLimit::disable());
@@ -177,7 +177,9 @@ async fn a_route_of_a_service_may_raise_its_limit() {
     assert_eq!(Process::start(Sum::service(), &init).ended().await.0, 0);
     for path in ["/large", "/open/large"] {
         let stream = begin(&address, path, &Secret::random()).await;
-        assert_eq!(finish(stream, &"x".repeat(JSON_BYTES_MAX + 1)).await.0, 200);
+        assert_eq!(finish(stream, &"x".repeat(JSON_BYTES_MAX)).await.0, 200);
+        let stream = begin(&address, path, &Secret::random()).await;
+        assert_eq!(finish(stream, &"x".repeat(JSON_BYTES_MAX + 1)).await.0, 413);
     }
     process.terminate().await;
 }

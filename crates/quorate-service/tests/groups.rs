@@ -400,7 +400,8 @@ async fn a_move_stays_at_a_server_that_names_a_silent_leader() {
     let bind = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (leader, follower) = (bind().await, bind().await);
     let header = (quorate_service::api::LEADER_HEADER, leader.local_addr().unwrap().to_string());
-    let status = ([header], member.curl("GET /v1/status", "").await.1);
+    let id = (quorate_service::api::LEADER_ID_HEADER, "1-2".to_owned());
+    let status = ([header, id], member.curl("GET /v1/status", "").await.1);
     let routes = Router::new().route("/v1/status", axum::routing::get(status)).fallback(r#"{"ok": true}"#);
     member.1 = follower.local_addr().unwrap().to_string();
     tokio::spawn(async move { axum::serve(follower, routes).await });

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use quorate_node::divergence::ReplayError;
 use quorate_node::fleet::{self, Limits, Placement};
-use quorate_node::{Disk, Node, ReplayError};
+use quorate_node::{Disk, Node};
 use quorate_service::axum::{Router, routing::get};
 use quorate_service::{Client, FleetService, Service};
 

@@ -126,8 +126,11 @@ async fn a_node_that_has_not_caught_up_admits_no_client() {
 async fn a_task_that_panics_ends_the_program() {
     let dir = tempfile::tempdir().unwrap();
     let service = Sum::service().task(async |_| panic!("on purpose"));
-    let line = format!("serve --id 1 --init --data {} {ANY_PORTS}", dir.path().display());
-    let (exit, text) = Process::start(service, &line).ended().await;
+    let line = format!("serve --id 1 --data {} {ANY_PORTS}", dir.path().display());
+    let mut process = Process::start(service, &line);
+    // Tasks begin once there is a cluster, so the program may end before it has answered this command.
+    let _init = Process::start(Sum::service(), &format!("init -s {}", process.address().await));
+    let (exit, text) = process.ended().await;
     assert!(
         exit == 1 && text.contains("a task of the application has failed") && text.contains("on purpose"),
         "{text}"

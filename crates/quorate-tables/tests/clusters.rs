@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_node::divergence::Verdict;
 use quorate_node::fleet::{Fleet, Limits, Placement, check_storage_engine};
 use quorate_node::testing::{ManyGroups, Program, Random, Search, TestCluster};
-use quorate_node::{Disk, Node, Verdict, check_disk_state_machine};
+use quorate_node::{Disk, Node, check_disk_state_machine};
 use quorate_tables::{KEY_BYTES_MAX, Rejection, RowKey, TRANSACTION_BYTES_MAX, Tables};
 
 use crate::mail::{Command, InMemory, Letter, Mail, NewLetter, OldLetter, TIMERS, letters, send};

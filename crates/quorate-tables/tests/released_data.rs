@@ -37,7 +37,8 @@ async fn the_directory_and_the_backup_of_one_group_are_read() {
     copy_golden(&golden("node"), &copied);
     // Git keeps no empty folder.
     fs::create_dir(copied.join("snapshots")).unwrap();
-    quorate_node::restore_on_disk(golden("node.backup"), &restored, 1, Tables::<Mail>::open).unwrap();
+    quorate_node::recovery::restore_on_disk(golden("node.backup"), &restored, 1, Tables::<Mail>::open)
+        .unwrap();
 
     // The second start reads what the first one has changed.
     for data in [&copied, &copied, &restored] {

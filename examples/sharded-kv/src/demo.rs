@@ -114,9 +114,14 @@ impl Demo {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["serve", "--id", &id.to_string(), "--data"]).arg(data);
         command.args(["--listen", &self.address(id)?, "--peer-listen", &self.address(4 + id)?]);
-        command.arg(if id == 1 { "--init".to_owned() } else { format!("--join={}", self.address(5)?) });
+        if id > 1 {
+            command.args(["--join", &self.address(5)?]);
+        }
         command.env(crate::RANGE_BYTES_VARIABLE, range_bytes.to_string());
         self.nodes.push(command.stdout(log.try_clone()?).stderr(log).spawn()?);
+        if id == 1 {
+            self.send(id, Method::POST, "/v1/admin/init", "{}").await?;
+        }
         self.send(id, Method::GET, "/readyz", "").await.map(drop)
     }
 

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_check::rng::SeededRng;
+use quorate_node::monitoring::{Alarm, Role};
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{Alarm, AlarmKind, NodeId, Role};
+use quorate_node::{AlarmKind, NodeId};
 use quorate_server::machine::{Command, KeyValue};
 
 use quorate_check::{Run, Tally};

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_check::rng::SeededRng;
-use quorate_node::{Refilled, Verification};
+use quorate_node::divergence::{Refilled, Verification};
 
 use self::application::{Defect, EXTENDED, FIRST, Mark, REDUCED, STAIN, deployment, release_of};
 use self::witnesses::{Testimony, Witnesses};

@@ -27,7 +27,7 @@ use crate::promise::{Promise, Trouble, Violation, broken};
 /// The machine of the operator and of the clients.
 pub(crate) const OPERATOR: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Number of node ids that [`quorate_node::id_on_machine`] has for each machine.
+/// Number of node ids that [`quorate_node::membership::id_on_machine`] has for each machine.
 pub(crate) const MACHINE_IDS: u64 = 1_000_000;
 
 /// Maximum memory of a sequence. A leak then ends its own process as a violation, before the system kills any process that it likes.

@@ -9,7 +9,7 @@ use quorate::metrics::SerdeInstant;
 use quorate::type_config::alias::{EntryOf, InstantOf, LogIdOf, SnapshotMetaOf, SnapshotSignatureOf, VoteOf};
 use quorate::{ChangeMembers, Membership, RaftMetrics};
 use quorate_legacy::network_v1::{InstallSnapshotError, InstallSnapshotRequest, InstallSnapshotResponse};
-use quorate_node::{ClusterId, Member, Uid};
+use quorate_node::membership::{ClusterId, Member, Uid};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -12,8 +12,9 @@ use quorate_grpc::testing::{self, Hello, HelloReply, SnapshotAnswer};
 use quorate_grpc::{CallRefusal, HandshakeError, NodeTag, PROTOCOL, PeerIdentity, TransportError};
 use quorate_legacy::network_v1::InstallSnapshotRequest;
 use quorate_log::{Codec, Postcard};
+use quorate_node::decoders;
+use quorate_node::membership::{Member, Uid};
 use quorate_node::testing::LogCommand as Envelope;
-use quorate_node::{Member, Uid, decoders};
 use quorate_server::access::{Digest, Token, TokenRole};
 use quorate_server::machine::Command;
 

@@ -1,5 +1,6 @@
 //! Access tokens on a cluster of three nodes, over real sockets.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -7,9 +8,11 @@ use quorate_node::Node;
 use quorate_server::access::TokenRole;
 use quorate_server::api::WatchEvent;
 use quorate_server::client::{Client, ClientError, Consistency, RangeQuery};
-use quorate_server::http::Server;
+use quorate_server::http::PROFILE;
 use quorate_server::machine::KeyValue;
+use quorate_server::node::KeyValueNode;
 use quorate_server::secret::Secret;
+use quorate_service::Server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -40,8 +43,8 @@ impl Cluster {
             };
             let node = builder.start(KeyValue::default()).await.unwrap();
             first.get_or_insert_with(|| node.member().peer_addr.clone());
-            let server = Server::start(listener);
-            server.open(node.clone());
+            let server = Server::start_with(listener, None, &PROFILE);
+            server.host(Arc::new(KeyValueNode::from(node.clone())));
             addresses.push(address);
             nodes.push((node, server));
         }

@@ -83,7 +83,7 @@ fn error(status: u16, code: &str, outcome: &str) -> Response {
 }
 
 fn towards(leader: &str, response: Response) -> Response {
-    ([("quorate-leader", leader.to_owned())], response).into_response()
+    ([("quorate-leader", leader), ("quorate-leader-id", "1-1")], response).into_response()
 }
 
 async fn put(client: &Client) -> Result<u64, ClientError> {

@@ -39,6 +39,7 @@ impl Cluster {
     fn of(size: u8) -> Self {
         let mut cluster = Self { nodes: BTreeMap::new(), world: World::new(1) };
         (1..=size).for_each(|id| cluster.start(id, "1.0"));
+        cluster.on(1, async |fleet| fleet.node().bootstrap().await).unwrap();
         cluster.pass(10);
         cluster.on(1, async |fleet| fleet.create_many(1..=GROUPS, Placement::copies(3)).await).unwrap();
         cluster.pass(10);
@@ -50,7 +51,7 @@ impl Cluster {
         let service = service(started).version(version);
         let addresses =
             format!("--listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500 --insecure-peers");
-        let cluster = if id == 1 { "--init" } else { "--join 127.0.1.1:7500" };
+        let cluster = if id == 1 { "" } else { "--join 127.0.1.1:7500" };
         let line = format!("serve --id {id} --data /data {addresses} {cluster}");
 
         let process = self.world.machine([127, 0, 1, id]).start();

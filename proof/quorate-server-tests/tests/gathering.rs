@@ -8,9 +8,14 @@ use axum::Router;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use quorate_server::api::{BATCH_FORMAT, BATCH_HEADER, REQUEST_HEADER, REVISION_HEADER, Written};
+use quorate_server::api::{
+    BATCH_FORMAT, BATCH_HEADER, REQUEST_HEADER, REVISION_HEADER, ReadRequest, Written,
+};
 use quorate_server::client::{Client, ClientError, Consistency};
-use serde_json::{Value, json};
+use quorate_server::machine::{Command, Value};
+use quorate_server::testing::batch_writes;
+use serde::Serialize;
+use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -31,10 +36,6 @@ struct Slow {
 impl Slow {
     /// `answer` returns the response to a batch with these keys.
     async fn new(answer: fn(&[String]) -> Response) -> Self {
-        Self::of_version(BATCH_FORMAT, answer).await
-    }
-
-    async fn of_version(version: &'static str, answer: fn(&[String]) -> Response) -> Self {
         let (requests, answers) = (Arc::<Mutex<Vec<Vec<String>>>>::default(), Arc::new(Semaphore::new(0)));
         let (seen, permits) = (requests.clone(), answers.clone());
         let app = Router::new().fallback(move |method: Method, uri: Uri, headers: HeaderMap, body: Bytes| {
@@ -44,20 +45,21 @@ impl Slow {
                     let body = json!({"code": "expired", "outcome": "not_accepted", "error": "", "index": 1});
                     return (StatusCode::CONFLICT, body.to_string()).into_response();
                 }
-                if headers.get("content-type").is_some_and(|it| it == BINARY) {
-                    seen.lock().unwrap().push(vec![BINARY.to_owned()]);
-                    return answer(&[BINARY.to_owned()]);
-                }
                 let is_batch = ["/v1/batch", "/v1/read"].contains(&uri.path());
-                let keys = if is_batch { keys(&body) } else { vec![uri.query().unwrap()[4..].to_owned()] };
+                let keys = match uri.path() {
+                    "/v1/batch" => keys_of_writes(&body),
+                    "/v1/read" => serde_json::from_slice::<ReadRequest>(&body).unwrap().keys,
+                    _ => vec![uri.query().unwrap()[4..].to_owned()],
+                };
                 seen.lock().unwrap().push(keys.clone());
                 permits.acquire().await.unwrap().forget();
                 if is_batch {
                     answer(&keys)
                 } else {
                     let key = keys[0].clone();
-                    let body = if method == Method::GET { key.clone() } else { written(&key).to_string() };
-                    ([(BATCH_HEADER, version), (REVISION_HEADER, &key)], body).into_response()
+                    let body =
+                        if method == Method::GET { key.clone() } else { json!(written(&key)).to_string() };
+                    ([(BATCH_HEADER, BATCH_FORMAT), (REVISION_HEADER, &key)], body).into_response()
                 }
             }
         });
@@ -67,7 +69,7 @@ impl Slow {
         Self { address, requests, answers }
     }
 
-    /// Returns a client that knows whether the server accepts batches.
+    /// Returns a client that has begun its session.
     async fn client(&self, timeout: Duration) -> Client {
         let client = Client::new([self.address.clone()], timeout);
         self.answers.add_permits(1);
@@ -88,21 +90,38 @@ impl Slow {
     }
 }
 
-fn keys(batch: &[u8]) -> Vec<String> {
-    let batch: Value = serde_json::from_slice(batch).unwrap();
-    let keys = batch["keys"].as_array().into_iter().flatten();
-    let writes = batch["writes"].as_array().into_iter().flatten().map(|write| &write["put"]["key"]);
-    keys.chain(writes).map(|key| key.as_str().unwrap().to_owned()).collect()
+fn keys_of_writes(batch: &Bytes) -> Vec<String> {
+    let key = |(_, command)| match command {
+        Command::Put { key, .. } => key,
+        other => panic!("{other:?}"),
+    };
+    batch_writes(batch).unwrap().into_iter().map(key).collect()
 }
 
 /// The revision is the key, so that a result shows to which write it belongs.
-fn written(key: &str) -> Value {
-    json!({"revision": key.parse::<u64>().unwrap(), "previous": null})
+fn written(key: &str) -> Written {
+    Written { revision: key.parse().unwrap(), previous: None }
+}
+
+/// The status and the body of one operation in a batch.
+type OperationResult = (u16, Vec<u8>);
+
+fn done(reply: &impl Serialize) -> OperationResult {
+    (200, postcard::to_stdvec(reply).unwrap())
+}
+
+fn failed(status: u16, code: &str, outcome: &str) -> OperationResult {
+    (status, json!({"code": code, "outcome": outcome, "error": code}).to_string().into())
+}
+
+fn results(results: impl Iterator<Item = OperationResult>) -> Response {
+    let body = Vec::from_iter(results.flat_map(|result| postcard::to_stdvec(&result).unwrap()));
+    // A proxy may add the parameter.
+    ([("content-type", format!("{BINARY}; charset=utf-8"))], body).into_response()
 }
 
 fn all_written(keys: &[String]) -> Response {
-    let results: Vec<_> = keys.iter().map(|key| json!({"status": 200, "body": written(key)})).collect();
-    json!({"results": results}).to_string().into_response()
+    results(keys.iter().map(|key| done(&written(key))))
 }
 
 fn put(client: &Client, key: u64) -> Put {
@@ -153,16 +172,13 @@ async fn a_lone_write_goes_at_once_and_others_go_together() {
 async fn the_results_of_a_batch_are_retried_one_by_one() {
     // 3: rejected; 4: unknown at first; 5: not accepted at first.
     let slow = Slow::new(|keys| {
-        let failed = |status: u16, code: &str, outcome: &str| {
-            json!({"status": status, "body": {"code": code, "outcome": outcome, "error": code}})
-        };
         let result = |key: &String| match key.as_str() {
             "3" => failed(413, "too_large", "not_accepted"),
             "4" if keys.len() > 1 => failed(504, "outcome_unknown", "unknown"),
             "5" if keys.len() > 1 => failed(503, "no_leader", "not_accepted"),
-            _ => json!({"status": 200, "body": written(key)}),
+            _ => done(&written(key)),
         };
-        json!({"results": keys.iter().map(result).collect::<Vec<_>>()}).to_string().into_response()
+        results(keys.iter().map(result))
     })
     .await;
     let client = slow.client(LONG).await;
@@ -186,51 +202,32 @@ async fn the_results_of_a_batch_are_retried_one_by_one() {
     assert!(["4", "5"].map(times).iter().all(|times| *times > 1));
 }
 
-/// An older server sends another version. If it takes the place of a newer one, it rejects a batch first.
-#[tokio::test]
-async fn a_server_that_does_not_know_batches_gets_single_requests() {
-    for (version, batches) in [("1", 0..=0), (BATCH_FORMAT, 1..=2)] {
-        let old = Slow::of_version(version, |_| {
-            let error = json!({"code": "no_route", "outcome": "not_accepted", "error": "unknown path"});
-            (StatusCode::NOT_FOUND, error.to_string()).into_response()
-        })
-        .await;
-        let client = old.client(LONG).await;
-        old.answers.add_permits(1000);
-        for (put, key) in puts(&client, 1..=20).await.into_iter().zip(1..) {
-            assert_eq!(revision(put).await, key);
-        }
-        let rejected = old.requests.lock().unwrap().iter().filter(|keys| keys.len() > 1).count();
-        assert!(batches.contains(&rejected), "{rejected}");
-    }
-}
-
-#[tokio::test]
-async fn after_a_refusal_of_the_binary_form_batches_stay_in_json() {
-    refuse_binary_batches::<403>().await;
-    refuse_binary_batches::<415>().await;
-}
-
-async fn refuse_binary_batches<const STATUS: u16>() {
-    let slow = Slow::new(|keys| {
-        if keys == [BINARY] {
-            return StatusCode::from_u16(STATUS).unwrap().into_response();
-        }
-        let results = keys.iter().flat_map(|key| [200, 1, 2, key.parse().unwrap(), 0]);
-        ([("content-type", format!("{BINARY}; charset=utf-8"))], Vec::<u8>::from_iter(results))
-            .into_response()
-    })
-    .await;
-    let client = slow.client(LONG).await;
-    slow.answers.add_permits(1000);
-    for is_binary in [false, true, false, false] {
+/// Whether the client sends a batch again, after its first ones got this response. All writes must succeed.
+async fn keeps_batching(answer: fn(&[String]) -> Response) -> bool {
+    let proxy = Slow::new(answer).await;
+    let client = proxy.client(LONG).await;
+    proxy.answers.add_permits(1000);
+    let round_has_batch = async || {
         for (put, key) in puts(&client, 1..=10).await.into_iter().zip(1..) {
             assert_eq!(revision(put).await, key);
         }
-        let requests = std::mem::take(&mut *slow.requests.lock().unwrap());
-        assert_eq!(requests.iter().any(|keys| keys == &[BINARY]), is_binary, "{requests:?}");
-        assert_eq!(requests.iter().any(|keys| keys.len() > 1), !is_binary, "{requests:?}");
-    }
+        std::mem::take(&mut *proxy.requests.lock().unwrap()).iter().any(|keys| keys.len() > 1)
+    };
+    assert!(round_has_batch().await);
+    round_has_batch().await
+}
+
+#[tokio::test]
+async fn writes_go_alone_once_a_proxy_has_refused_the_binary_form() {
+    assert!(!keeps_batching(|_| StatusCode::FORBIDDEN.into_response()).await);
+    assert!(!keeps_batching(|_| StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response()).await);
+    assert!(!keeps_batching(|_| r#"{"results": []}"#.into_response()).await);
+}
+
+#[tokio::test]
+async fn only_its_own_writes_go_alone_if_a_proxy_finds_a_batch_too_large_or_has_no_route() {
+    assert!(keeps_batching(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response()).await);
+    assert!(keeps_batching(|_| StatusCode::NOT_FOUND.into_response()).await);
 }
 
 #[tokio::test]
@@ -280,15 +277,11 @@ async fn after_a_lost_response_each_write_of_the_batch_is_sent_again() {
 async fn reads_go_together_and_one_that_is_too_large_for_that_alone() {
     let slow = Slow::new(|keys| {
         let result = |key: &String| match key.as_str() {
-            "8" => json!({"status": 404, "body": {"code": "not_found", "outcome": "not_accepted", "error": ""}}),
-            "9" if keys.len() > 1 => {
-                json!({"status": 413, "body": {"code": "too_large", "outcome": "not_accepted", "error": ""}})
-            }
-            key => {
-                json!({"status": 200, "body": {"key": key, "value": {"text": key}, "revision": key.parse::<u64>().unwrap()}})
-            }
+            "8" => failed(404, "not_found", "not_accepted"),
+            "9" if keys.len() > 1 => failed(413, "too_large", "not_accepted"),
+            key => done(&Value { bytes: key.to_owned().into(), revision: key.parse().unwrap() }),
         };
-        json!({"results": keys.iter().map(result).collect::<Vec<_>>()}).to_string().into_response()
+        results(keys.iter().map(result))
     })
     .await;
     let client = slow.client(LONG).await;
@@ -296,13 +289,10 @@ async fn reads_go_together_and_one_that_is_too_large_for_that_alone() {
         let client = client.clone();
         tokio::spawn(async move { client.get(&key.to_string(), Consistency::Linearizable).await.unwrap() })
     };
-    // The response to the first read tells that the server accepts batches of reads.
-    slow.answers.add_permits(1);
-    assert_eq!(get(0).await.unwrap().unwrap().revision, 0);
     let reads: Vec<_> = (1..=20).map(get).collect();
-    slow.arrived(3).await;
+    slow.arrived(2).await;
     let write = put(&client, 30);
-    slow.arrived(4).await;
+    slow.arrived(3).await;
     slow.answers.add_permits(100);
     assert_eq!(revision(write).await, 30, "a write does not wait for reads");
     for (read, key) in reads.into_iter().zip(1..) {
@@ -312,15 +302,4 @@ async fn reads_go_together_and_one_that_is_too_large_for_that_alone() {
     let requests = slow.requests.lock().unwrap().clone();
     assert!(requests.iter().any(|keys| keys.len() > 10), "{requests:?}");
     assert!(requests.contains(&vec!["9".to_owned()]), "{requests:?}");
-}
-
-#[tokio::test]
-async fn writes_go_alone_if_a_proxy_finds_their_batch_too_large() {
-    let proxy = Slow::new(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response()).await;
-    let client = proxy.client(LONG).await;
-    proxy.answers.add_permits(1000);
-    for (put, key) in puts(&client, 1..=10).await.into_iter().zip(1..) {
-        assert_eq!(revision(put).await, key);
-    }
-    assert!(proxy.requests.lock().unwrap().iter().any(|keys| keys.len() > 1));
 }

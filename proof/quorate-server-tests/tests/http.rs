@@ -11,12 +11,14 @@ mod requests;
 mod streams;
 mod transactions;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node::Node;
 use quorate_server::api::{BATCH_MAX, RANGE_BYTES_MAX};
-use quorate_server::http;
+use quorate_server::http::PROFILE;
 use quorate_server::machine::{KEY_BYTES_MAX, KeyValue, VALUE_BYTES_MAX};
+use quorate_server::node::KeyValueNode;
 use reqwest::{Client, Method, Response, StatusCode};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -28,7 +30,7 @@ struct Server {
     address: String,
     http: Client,
     node: Node<KeyValue>,
-    server: http::Server,
+    server: quorate_service::Server,
     _dir: TempDir,
 }
 
@@ -41,8 +43,8 @@ impl Server {
         let builder =
             Node::builder(1, dir.path().join("data"), "127.0.0.1:0").uninitialized().client_addr(&address);
         let node = builder.start(KeyValue::default()).await.unwrap();
-        let server = http::Server::start(listener);
-        server.open(node.clone());
+        let server = quorate_service::Server::start_with(listener, None, &PROFILE);
+        server.host(Arc::new(KeyValueNode::from(node.clone())));
         let http = Client::builder().no_proxy().timeout(Duration::from_secs(20)).build().unwrap();
         Self { address, http, node, server, _dir: dir }
     }
@@ -560,7 +562,7 @@ async fn the_number_of_event_streams_is_limited() {
 async fn a_server_answers_before_its_node_is_there() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let server = http::Server::start(listener);
+    let server = quorate_service::Server::start_with(listener, None, &PROFILE);
     let get = async |path: &str| {
         let response = reqwest::get(format!("http://{address}{path}")).await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_host::Host;
-use quorate_node::MemberKind;
+use quorate_node::membership::MemberKind;
 use quorate_node::testing::{Process, SimulatedMachine, World};
 use quorate_server::cli::simulated::{self, Console};
 use quorate_server::client::Client;

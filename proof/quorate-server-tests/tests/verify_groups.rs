@@ -50,14 +50,16 @@ fn all_groups_are_compared_and_one_is_refilled() {
         let process = world.machine([127, 0, 1, id]).start();
         let addresses =
             format!("--listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500 --insecure-peers");
-        let cluster = if id == 1 { "--init" } else { "--join 127.0.1.1:7500" };
+        let cluster = if id == 1 { "" } else { "--join 127.0.1.1:7500" };
         drop(
             process.run(command(service(id), format!("serve --id {id} --data /data {addresses} {cluster}"))),
         );
         process
     });
+    let fleet = world.block_on(fleets.recv()).unwrap();
+    let first = fleet.node().clone();
+    world.block_on(nodes[0].run(async move { first.bootstrap().await })).unwrap().unwrap();
     world.block_on(World::pass(Duration::from_secs(10)));
-    let fleet = fleets.try_recv().unwrap();
     let created = nodes[0].run(async move {
         for group in 1..=GROUPS {
             fleet.create(group, Placement::voters([1, 2, 3])).await.unwrap().propose(()).await.unwrap();

@@ -70,7 +70,7 @@ impl Node {
         let open = move |folder: &std::path::Path| Engine::open(&engine, folder);
         let (shared, state) = Shared::<Adv>::open_on_disk(open, folders, Sessions::default())?;
         let files = SimDisk::new(1);
-        let snapshots = Arc::new(Snapshots::open(files.clone())?.of(&shared, files, |_| false));
+        let snapshots = Arc::new(Snapshots::open(files)?.of(&shared, |_| false));
         let read = move || Some(String::from_utf8(state.read().get(KEY)?.to_vec()).ok()?.parse().unwrap());
         let machine = Machine::new(shared.clone(), snapshots.clone());
         Ok(Self { machine, snapshots, shared, read: Box::new(read) })

@@ -217,7 +217,7 @@ mod tests {
         assert_eq!((None::<LogId<CommittedLeaderId<u64>>>.next_index(), Some(&id).index()), (0, Some(3)));
         assert_eq!(id.to_string(), "1.3");
         assert_eq!((id.index(), *id.committed_leader_id()), (3, CommittedLeaderId::new(1)));
-        #[allow(deprecated, reason = "old applications ask that way")]
+        #[allow(deprecated, reason = "openraft has this method")]
         let leader = id.leader_id();
         assert_eq!(*leader, CommittedLeaderId::new(1));
     }

@@ -9,31 +9,23 @@ use serde::{Deserialize, Serialize};
 
 /// A condition that an operator should look at. The alarm clears when its cause is gone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Alarm {
     /// What kind of condition it is. The metric `quorate_alarm` has a series for each.
     pub kind: AlarmKind,
     /// What is wrong, and what to do.
     pub text: String,
+    /// Whether a survey of the members and their groups shows the same cause and remedy, so that a summary may omit this alarm.
+    ///
+    /// Only [`AlarmKind::SilentMember`] and [`AlarmKind::IllGroups`] set it, and not for a rare cause with another remedy, such as an
+    /// expired certificate.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shown_by_survey: bool,
 }
 
-/// The usual ends of the alarms `silent_member`, `ill_groups` and `mixed_versions`. They are the same in release 0.1.4.
-pub(crate) const START_OR_REPLACE: &str = "start it again, or replace it";
-pub(crate) const SEE_STATUS: &str = "the status lists them with their causes";
-pub(crate) const COMPLETE_UPGRADE: &str = "the members run different versions; complete the upgrade";
-
 impl Alarm {
-    /// Whether the alarm has the usual text of its kind, so that a survey of the members tells the same.
-    ///
-    /// Three kinds also stand for a rare cause with another remedy, such as an expired certificate. The struct and the kinds that older
-    /// members send are fixed, so only the text tells these apart.
-    #[doc(hidden)]
-    pub fn is_usual(&self) -> bool {
-        match self.kind {
-            AlarmKind::SilentMember => self.text.ends_with(START_OR_REPLACE),
-            AlarmKind::IllGroups => self.text.ends_with(SEE_STATUS),
-            AlarmKind::MixedVersions => self.text == COMPLETE_UPGRADE,
-            _ => true,
-        }
+    pub(crate) fn new(kind: AlarmKind, text: String) -> Self {
+        Self { kind, text, is_shown_by_survey: false }
     }
 }
 
@@ -126,8 +118,8 @@ impl AlarmKind {
     ];
 }
 
-/// Returns the text of an alarm while its condition holds.
-type Check = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+/// Returns an alarm while its condition holds.
+type Check = Arc<dyn Fn() -> Option<Alarm> + Send + Sync>;
 
 /// Share of a limit above which there is an alarm, in percent.
 const NEAR_LIMIT_PERCENT: u128 = 70;
@@ -147,14 +139,14 @@ type Gauge = Arc<dyn Fn() -> LimitUsage + Send + Sync>;
 /// other caller.
 #[derive(Default)]
 pub(crate) struct AlarmChecks {
-    conditions: Mutex<Vec<(AlarmKind, Check)>>,
+    conditions: Mutex<Vec<Check>>,
     /// By their names, so that a server which is opened again replaces its own.
     limits: Mutex<BTreeMap<&'static str, Gauge>>,
 }
 
 impl AlarmChecks {
-    pub(crate) fn add(&self, kind: AlarmKind, check: Check) {
-        self.conditions.lock().push((kind, check));
+    pub(crate) fn add(&self, check: Check) {
+        self.conditions.lock().push(check);
     }
 
     pub(crate) fn add_limit(&self, name: &'static str, gauge: Gauge) {
@@ -163,7 +155,7 @@ impl AlarmChecks {
 
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let checks = self.conditions.lock().clone();
-        checks.into_iter().filter_map(|(kind, check)| Some(Alarm { kind, text: check()? })).collect()
+        checks.into_iter().filter_map(|check| check()).collect()
     }
 
     pub(crate) fn limits(&self) -> Vec<LimitUsage> {
@@ -176,11 +168,11 @@ impl LimitUsage {
     /// The alarm, if usage exceeds `NEAR_LIMIT_PERCENT` of the limit.
     pub(crate) fn alarm(self) -> Option<Alarm> {
         let Self { name, advice, used, max } = self;
-        (used as u128 * 100 > max as u128 * NEAR_LIMIT_PERCENT).then(|| Alarm {
-            kind: AlarmKind::NearLimit,
-            text: format!(
+        (used as u128 * 100 > max as u128 * NEAR_LIMIT_PERCENT).then(|| {
+            let text = format!(
                 "more than {NEAR_LIMIT_PERCENT} % of the limit of {max} for `{name}` is used: {advice}"
-            ),
+            );
+            Alarm::new(AlarmKind::NearLimit, text)
         })
     }
 }

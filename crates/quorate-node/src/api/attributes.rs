@@ -15,7 +15,7 @@ const ZONE_LEN_MAX: usize = 64;
 /// Maximum number of zones in a quorum rule.
 const ZONES_MAX: usize = 256;
 
-/// What an operator says about a member. The cluster stores it beside the [`Member`](crate::Member), which each node reports
+/// What an operator says about a member. The cluster stores it beside the [`Member`](crate::membership::Member), which each node reports
 /// about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

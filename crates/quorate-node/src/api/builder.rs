@@ -215,18 +215,6 @@ impl Builder {
         self
     }
 
-    /// Former name of [`bootstrap`](Self::bootstrap).
-    #[deprecated(note = "renamed to `bootstrap`")]
-    pub fn found(self) -> Self {
-        self.bootstrap()
-    }
-
-    /// Former name of [`uninitialized`](Self::uninitialized).
-    #[deprecated(note = "renamed to `uninitialized`")]
-    pub fn wait(self) -> Self {
-        self.uninitialized()
-    }
-
     /// Address at which other members reach this node, `host:port`. By default the listen address.
     pub fn advertise_addr(mut self, addr: impl Into<String>) -> Self {
         self.advertise_addr = Some(addr.into());

@@ -83,16 +83,6 @@ pub enum NotAccepted {
         KEPT_BYTES_MAX >> 20
     )]
     TooManyKeyBytes,
-    /// The cluster has used no idempotency key yet, and a member may be unable to read one. Only release 0.1.3 returns this.
-    #[error(
-        "every member must confirm that it reads idempotency keys before the first is used, and node {member} {cause}"
-    )]
-    KeysTooNew {
-        /// The member.
-        member: NodeId,
-        /// Why it has not confirmed, and what to do.
-        cause: String,
-    },
 }
 
 impl NotAccepted {
@@ -105,7 +95,6 @@ impl NotAccepted {
             | Self::NoSpace
             | Self::TooManyKeys
             | Self::TooManyKeyBytes
-            | Self::KeysTooNew { .. }
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,
         }
@@ -403,7 +392,7 @@ pub enum StopReason {
         entries: Vec<EntryId>,
     },
     /// Another node of the same machine has taken the place of this one, while its data directory was missing. With the id that
-    /// [`id_on_machine`](crate::id_on_machine) returns now, the directory joins again.
+    /// [`id_on_machine`](crate::membership::id_on_machine) returns now, the directory joins again.
     #[error(
         "node {by} of this machine has replaced this node at log index {index}, probably while its disk was not mounted; start it again with --machine (id_on_machine), and it joins with its data under a new id"
     )]

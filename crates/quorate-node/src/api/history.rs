@@ -54,7 +54,7 @@ pub(crate) struct Sample {
     pub(crate) leader: Option<NodeId>,
     /// Number of entries that were committed. Each member sees this load, so it outlives the leader.
     pub(crate) commits: u64,
-    /// Number of requests through this node by their latency, as in [`Buckets`](crate::Buckets). Empty buckets are left out.
+    /// Number of requests through this node by their latency, as in [`Buckets`](crate::monitoring::Buckets). Empty buckets are left out.
     pub(crate) writes: BTreeMap<u64, u64>,
     pub(crate) reads: BTreeMap<u64, u64>,
     pub(crate) failures: u64,

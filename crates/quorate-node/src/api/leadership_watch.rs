@@ -150,8 +150,10 @@ mod tests {
             }
         });
         let story = async {
-            let same =
-                Some(Leader { member: Some(Member::new(crate::Uid(1), "moved:1")), ..leader(4, 1).unwrap() });
+            let same = Some(Leader {
+                member: Some(Member::new(crate::membership::Uid(1), "moved:1")),
+                ..leader(4, 1).unwrap()
+            });
             for next in [leader(2, 1), leader(3, 2), leader(4, 1), same, leader(6, 1)] {
                 leaders.send_replace(next);
                 tokio::task::yield_now().await;

@@ -13,7 +13,7 @@ use quorate::metrics::{Latencies, LatencyHistogram};
 /// For the rate and the latencies of an interval, keep the metrics from its beginning:
 ///
 /// ```
-/// # use quorate_node::Metrics;
+/// # use quorate_node::monitoring::Metrics;
 /// fn print(now: &Metrics, a_second_ago: &Metrics) {
 ///     let writes = now.writes.since(&a_second_ago.writes);
 ///     println!("{} writes per second, median {:?}", writes.count(), writes.quantile(0.5));

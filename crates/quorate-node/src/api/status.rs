@@ -283,9 +283,9 @@ impl fmt::Display for LogPosition {
 pub struct NodeReport {
     /// Its status.
     pub status: Status,
-    /// Latencies of the [writes](crate::Metrics::writes) through this node since it was started.
+    /// Latencies of the [writes](crate::monitoring::Metrics::writes) through this node since it was started.
     pub writes: Buckets,
-    /// Latencies of the [linearizable reads](crate::Metrics::reads) through this node since it was started.
+    /// Latencies of the [linearizable reads](crate::monitoring::Metrics::reads) through this node since it was started.
     pub reads: Buckets,
 }
 

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 /// than the time in which no majority responded. If a new leader would lose more than two election timeouts, it first waits that
 /// long for the absent voters.
 ///
-/// With a [quorum rule](crate::QuorumRule) under which a minority commits, one clock of each quorum must be right.
+/// With a [quorum rule](crate::membership::QuorumRule) under which a minority commits, one clock of each quorum must be right.
 ///
 /// The time begins at the date, and follows the wall clocks of a majority by running up to 1 % faster or slower. So it may differ from
 /// the date for long after a large correction. If a command needs the date, put that into the command.

@@ -445,7 +445,7 @@ mod tests {
                     .members()
                     .members
                     .iter()
-                    .all(|member| member.kind == crate::MemberKind::Voter)
+                    .all(|member| member.kind == crate::membership::MemberKind::Voter)
             );
         });
     }

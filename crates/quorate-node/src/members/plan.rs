@@ -392,7 +392,7 @@ mod tests {
         let mut view = view([1, 2, 3]);
         let long = "a".repeat(1_000_000);
         let zones = |zones: Vec<String>| {
-            MembershipChange::SetRule(crate::QuorumRule::Zones(zones.into_iter().collect()))
+            MembershipChange::SetRule(crate::membership::QuorumRule::Zones(zones.into_iter().collect()))
         };
         let zone = AttributesChange { zone: Some(long.clone()), ..AttributesChange::default() };
         for (change, limit) in [

@@ -78,13 +78,14 @@ impl MembershipChanger {
 
 #[cfg(test)]
 mod tests {
+    use crate::AlarmKind;
     use crate::api::membership_change::MembershipChange;
+    use crate::membership::AttributesChange;
     use crate::observe::node_status::status;
     use crate::observe::quorum::explained;
     use crate::state::records::quorums::Rule;
     use crate::state::records::settings::{ClusterCommand, ClusterSettings};
     use crate::test_group::{LONG, TestGroup, assert_causes, builder, run};
-    use crate::{AlarmKind, AttributesChange};
 
     /// Sets a rule as a leader does that dies before the voters have it.
     async fn set(test_group: &TestGroup, rule: &str) {

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
 
-use crate::api::alarm::{Alarm, AlarmKind, COMPLETE_UPGRADE, LimitUsage, START_OR_REPLACE};
+use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::api::member::NodeId;
 use crate::cluster::health::HealthCondition;
 use crate::cluster::health::HealthConditions;
 use crate::leadership::MemberProgress;
@@ -20,7 +21,7 @@ use crate::state::records::raft_types::NodeConfig;
 /// The present alarms, in the order of the checks.
 pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Vec<Alarm> {
     let mut alarms = Vec::from_iter(divergence_alarm(group));
-    let mut raise = |kind, text: String| alarms.push(Alarm { kind, text });
+    let mut raise = |kind, text: String| alarms.push(Alarm::new(kind, text));
     stall_alarms(group, &mut raise);
     link_alarms(group, metrics, &mut raise);
     for (addr, cluster) in group.foreign_nodes.at_members() {
@@ -38,8 +39,10 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     }
     group.foreign_nodes.restore_alarms().into_iter().for_each(|text| raise(AlarmKind::OtherCluster, text));
     if metrics.state.is_leader() {
-        leader_alarms(group, metrics, &mut raise);
+        leader_alarms(group, metrics, &mut alarms);
     }
+
+    let mut raise = |kind, text: String| alarms.push(Alarm::new(kind, text));
     if group.space.is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
@@ -150,7 +153,7 @@ fn divergence_alarm(group: &MainGroup) -> Option<Alarm> {
     let (first, further) = divergences.split_first()?;
     let is_alone = further.iter().all(|other| other.group == first.group);
     let more = if is_alone { "" } else { ". Further groups differ too: `verify` lists them" };
-    Some(Alarm { kind: AlarmKind::Diverged, text: format!("{first}{more}") })
+    Some(Alarm::new(AlarmKind::Diverged, format!("{first}{more}")))
 }
 
 /// The limits of the node and of its application.
@@ -180,7 +183,10 @@ fn membership_alarms(
     // A member that has just been added has not reported its version yet.
     let versions = BTreeSet::from_iter(membership.nodes().filter_map(|(_, member)| member.command_version));
     if versions.len() > 1 {
-        raise(AlarmKind::MixedVersions, COMPLETE_UPGRADE.to_owned());
+        raise(
+            AlarmKind::MixedVersions,
+            "the members run different versions; complete the upgrade".to_owned(),
+        );
     }
     for (id, _) in membership.nodes().filter(|(id, _)| group.local.is_unsupported(**id)) {
         raise(AlarmKind::MixedVersions, unsupported(format_args!("node {id}")));
@@ -202,23 +208,26 @@ fn advice(group: &MainGroup, usual: &'static str) -> &'static str {
     }
 }
 
-/// The alarms about other members. Only the leader hears from all of them.
-fn leader_alarms(
-    group: &MainGroup,
-    metrics: &RaftMetrics<NodeConfig>,
-    raise: &mut impl FnMut(AlarmKind, String),
-) {
-    let silent = group.leadership.silent(metrics);
-    for id in &silent {
-        let advice = advice(
-            group,
-            match group.eligibility.conditions_of(*id).has(HealthCondition::CertificateExpired) {
-                true => "its certificate has expired: issue a new one",
-                false => START_OR_REPLACE,
-            },
-        );
-        raise(AlarmKind::SilentMember, format!("node {id} does not respond to the leader; {advice}"));
+/// The alarm of a leader about a member that does not respond.
+fn silent_member_alarm(group: &MainGroup, id: NodeId) -> Alarm {
+    let is_expired = group.eligibility.conditions_of(id).has(HealthCondition::CertificateExpired);
+    let remedy = match is_expired {
+        true => "its certificate has expired: issue a new one",
+        false => "start it again, or replace it",
+    };
+    Alarm {
+        kind: AlarmKind::SilentMember,
+        text: format!("node {id} does not respond to the leader; {}", advice(group, remedy)),
+        is_shown_by_survey: !is_expired && !group.eligibility.certificates().has_expired(),
     }
+}
+
+/// The alarms about other members. Only the leader hears from all of them.
+fn leader_alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>, alarms: &mut Vec<Alarm>) {
+    let silent = group.leadership.silent(metrics);
+    alarms.extend(silent.iter().map(|id| silent_member_alarm(group, *id)));
+
+    let mut raise = |kind, text: String| alarms.push(Alarm::new(kind, text));
     for id in group.leadership.falling_behind() {
         let text = format!(
             "node {id} does not catch up: unless it is receiving a large snapshot, give it a faster link or disk, or write less"

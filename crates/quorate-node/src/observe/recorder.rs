@@ -178,10 +178,9 @@ impl HistoryRecorder {
         let (mut ended, mut events) = (std::mem::take(&mut self.alarms), Vec::new());
         // Silent members have events of their own.
         let alarms = alarms.iter().filter(|alarm| alarm.kind != AlarmKind::SilentMember);
-        let mut raised = Vec::from_iter(alarms.map(|Alarm { kind, text }| Alarm {
-            kind: *kind,
-            text: text.chars().take(TEXT_CHARS_MAX).collect(),
-        }));
+        let mut raised = Vec::from_iter(
+            alarms.map(|alarm| Alarm::new(alarm.kind, alarm.text.chars().take(TEXT_CHARS_MAX).collect())),
+        );
         // One kind can have several conditions at once, such as two certificates. So each earlier alarm continues in at most one.
         for continues in [has_same_words, may_be_reworded] {
             raised.retain(|alarm| {
@@ -191,8 +190,11 @@ impl HistoryRecorder {
             });
         }
         self.alarms.extend_from_slice(&raised);
-        events.extend(raised.into_iter().map(|Alarm { kind, text }| EventKind::Raised { alarm: kind, text }));
-        events.extend(ended.into_iter().map(|Alarm { kind, text }| EventKind::Ended { alarm: kind, text }));
+        events.extend(
+            raised.into_iter().map(|Alarm { kind, text, .. }| EventKind::Raised { alarm: kind, text }),
+        );
+        events
+            .extend(ended.into_iter().map(|Alarm { kind, text, .. }| EventKind::Ended { alarm: kind, text }));
         events
     }
 }
@@ -226,7 +228,7 @@ mod tests {
 
     #[test]
     fn two_alarms_of_one_kind_have_their_own_events() {
-        let expires = |name| Alarm { kind: AlarmKind::Certificate, text: format!("that for {name} expires") };
+        let expires = |name| Alarm::new(AlarmKind::Certificate, format!("that for {name} expires"));
         let mut recorder = HistoryRecorder::default();
         recorder.of_alarms(&[expires("members")]);
         let raised = recorder.of_alarms(&[expires("members"), expires("clients")]);

@@ -39,7 +39,8 @@ use quorate_host::HostDirectory;
 /// `dir` must be empty, or not exist. An error leaves it so.
 ///
 /// ```
-/// # use quorate_node::{Node, StateMachine, create_cluster};
+/// # use quorate_node::membership::create_cluster;
+/// # use quorate_node::{Node, StateMachine};
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {

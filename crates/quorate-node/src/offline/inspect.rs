@@ -24,7 +24,7 @@ use crate::storage::replace::{self, Recovered};
 use crate::storage::state_folders::StateFolders;
 use quorate_host::{HostDirectory, fs};
 
-/// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recover) one.
+/// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recovery::recover) one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Survivor {
     /// The id of the node.

@@ -130,12 +130,12 @@ impl RecoverError {
 /// Makes a stopped node the only member of a new cluster, with everything in its log. For a cluster whose majority is
 /// lost permanently.
 ///
-/// Choose the survivor with the newest log: [`inspect`](crate::inspect) all of them, and pass the results as `others`. The
+/// Choose the survivor with the newest log: [`inspect`](crate::recovery::inspect) all of them, and pass the results as `others`. The
 /// call fails if `dir` is known to lack more than `lose_entries` entries, from `others` or from its own commit index.
 ///
 /// The new cluster has an id of its own, so members of the old one that come back are rejected, and the two never mix. Let
 /// new nodes join, with empty directories. `machine` is the state before any command. Log indexes continue after a gap, as
-/// after a [`restore`](crate::restore).
+/// after a [`restore`](crate::recovery::restore).
 ///
 /// Blocks while it reads the log and writes a snapshot. If the process is killed or the disk is full, call this again: the
 /// directory is as before, or the call completes the change. If an earlier call succeeded and the node was not started
@@ -429,9 +429,10 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::membership::create_cluster;
+    use crate::recovery::inspect;
     use crate::storage::groups_folder::GroupStorage;
     use crate::test_group::Sum;
-    use crate::{create_cluster, inspect};
 
     /// The directories of two voters with the state 7, and one more directory.
     fn survivors(place: &Path) -> (PathBuf, Survivor, PathBuf) {

@@ -125,8 +125,9 @@ pub(super) fn recovered_id(random: u128, from: Option<ClusterId>, last_log: LogP
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::create_cluster;
+    use crate::recovery::{inspect, recover};
     use crate::storage::identity::DirectoryIdentity;
-    use crate::{create_cluster, inspect, recover};
 
     #[test]
     fn a_survivor_joins_only_the_recovery_of_its_cluster_and_keeps_its_groups() {

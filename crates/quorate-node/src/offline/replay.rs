@@ -118,7 +118,7 @@ impl ReplayError {
 /// Tries a program on the data directory of a stopped node, or on a copy: applies the committed entries after its snapshot, and
 /// [compares](crate::docs::divergence) responses and state with those at the node's last [`shutdown`](crate::Node::shutdown).
 ///
-/// `machine` is the state before any command. Uses no network, and changes no more than [`inspect`](crate::inspect). Blocks.
+/// `machine` is the state before any command. Uses no network, and changes no more than [`inspect`](crate::recovery::inspect). Blocks.
 ///
 /// # Errors
 ///

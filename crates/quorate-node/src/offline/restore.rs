@@ -62,7 +62,8 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// holds anything. An error leaves `dir` as it was.
 ///
 /// ```
-/// # use quorate_node::{Node, StateMachine, restore};
+/// # use quorate_node::recovery::restore;
+/// # use quorate_node::{Node, StateMachine};
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {

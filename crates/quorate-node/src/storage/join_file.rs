@@ -4,7 +4,7 @@
 //! for its promotion after a restart. So the file `joining` exists from before a node asks to join as a voter until it is one.
 //!
 //! The file `replaced` names a node whose place another node of the same machine has taken, while this directory was missing. The
-//! cluster never accepts that id again, so the directory [gets a new one](crate::id_on_machine) and joins again. It keeps its log
+//! cluster never accepts that id again, so the directory [gets a new one](crate::membership::id_on_machine) and joins again. It keeps its log
 //! and its vote. That is safe: the old id is in no later membership, and the new one counts only once the leader has promoted it.
 //!
 //! The file `returning` exists from before a node with groups is recovered or joins with its old replicas, until it has saved those that

@@ -154,7 +154,7 @@ impl NodeStorage {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
         };
         let states = replicated.backing.is_on_disk().then(|| open_folder(&dir.join(STATE))).transpose()?;
-        let snapshots = snapshots.of(&replicated, snapshot_folder.clone(), reaches);
+        let snapshots = snapshots.of(&replicated, reaches);
 
         let folders = NodeFolders { log: log_folder, snapshots: snapshot_folder, states };
         let (space, snapshots) =

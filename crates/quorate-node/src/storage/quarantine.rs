@@ -195,7 +195,7 @@ mod tests {
 
     use super::*;
     use crate::api::builder::Builder;
-    use crate::create_cluster;
+    use crate::membership::create_cluster;
     use crate::state::application::erased::ApplicationState;
     use crate::state::replicated::backing::StoreFactory;
     use crate::storage::groups_folder::GroupStorage;

@@ -70,7 +70,7 @@ impl StateFolders {
         Ok(Some(position))
     }
 
-    /// Marks a state that is to take the place of the present one when a [recovery](crate::recover_on_disk) is decided. Blocks.
+    /// Marks a state that is to take the place of the present one when a [recovery](crate::recovery::recover_on_disk) is decided. Blocks.
     pub(crate) fn mark_recovered(&self, folder: &Path, marker: &[u8]) -> io::Result<()> {
         self.mark_as(folder, RECOVERED, marker)
     }

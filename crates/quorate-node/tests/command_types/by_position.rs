@@ -5,8 +5,9 @@ use std::marker::PhantomData;
 use std::net::IpAddr;
 
 use quorate_host::fs;
+use quorate_node::errors::NotAccepted;
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{Format, Node, NodeId, NotAccepted, StateMachine};
+use quorate_node::{Format, Node, NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -145,7 +146,7 @@ async fn a_released_log_is_not_misread() {
     let (place, changed, cause) =
         (Place::new(), || Silent::<Changed>(PhantomData), "where release 0.1.3 had `Sub`");
     released(&place, &[Order::Sub(1)], false).await;
-    assert_refused(quorate_node::recover(place.dir(1), &[], 0, changed()), cause);
+    assert_refused(quorate_node::recovery::recover(place.dir(1), &[], 0, changed()), cause);
     let text = assert_refused(place.builder(1).start(changed()).await, cause);
     place.builder(1).accept_command_type(code_in(&text)).start(changed()).await.unwrap().shutdown().await;
     place.builder(1).start(changed()).await.unwrap().propose(Changed::Add(1)).await.unwrap();
@@ -159,8 +160,8 @@ async fn a_released_state_by_position_is_not_misread() {
     place.builder(1).start(Bank::default()).await.unwrap().shutdown().await;
     let file = place.path("backup");
     fs::write(&file, BACKUP).unwrap();
-    assert_refused(quorate_node::restore(&file, place.dir(2), 2, SwappedBank::default()), cause);
-    quorate_node::restore(&file, place.dir(2), 2, Bank::default()).unwrap();
+    assert_refused(quorate_node::recovery::restore(&file, place.dir(2), 2, SwappedBank::default()), cause);
+    quorate_node::recovery::restore(&file, place.dir(2), 2, Bank::default()).unwrap();
     assert_refused(place.builder(2).start(SwappedBank::default()).await, cause);
     let node = place.builder(2).start(Bank::default()).await.unwrap();
     assert_eq!(node.read(|bank| (bank.assets, bank.debts)).await, Ok((100, 7)));
@@ -188,7 +189,7 @@ async fn an_entry_that_was_never_applied_keeps_out_only_a_program_that_misreads_
     let two = place.builder(2).join(place.addr(1)).start(Postcard::<Extended>::new()).await.unwrap();
     World::pass(SECONDS).await;
     two.abort().await;
-    one.propose_within(Extended::Mul(1), SECONDS).await.unwrap_err();
+    one.with_timeout(SECONDS).propose(Extended::Mul(1)).await.unwrap_err();
     one.abort().await;
     assert_refused(place.builder(1).start(Postcard::<Moved>::new()).await, "would be read as `Sub");
     place.builder(1).start(Postcard::<First>::new()).await.unwrap();

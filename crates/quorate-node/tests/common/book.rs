@@ -160,7 +160,7 @@ pub async fn start(builder: Builder, applied: &Arc<AtomicU64>) -> OnDisk {
 
 /// Returns the words of a linearizable read on this node.
 pub async fn words(node: &OnDisk) -> BTreeSet<String> {
-    within(node.read_within(|book| book.words(), crate::common::DEADLINE)).await.unwrap()
+    within(node.read(|book| book.words())).await.unwrap()
 }
 
 /// Adds words one after the other, and returns them. Tries again during elections.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::fleet::Fleet;
-use quorate_node::{Builder, MemberKind, Node, NodeId, StopReason, id_on_machine};
+use quorate_node::membership::{MemberKind, id_on_machine};
+use quorate_node::{Builder, Node, NodeId, StopReason};
 
 use crate::common::fleet::{Lines, eventually, learner, start};
 use crate::common::recovery::create;

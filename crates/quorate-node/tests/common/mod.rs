@@ -196,7 +196,7 @@ pub async fn add(node: &Node<Words>, words: impl IntoIterator<Item = String>) ->
 
 /// Returns the words of a linearizable read on this node. Retries during elections.
 pub async fn words(node: &Node<Words>) -> BTreeSet<String> {
-    match within(node.read_within(|words| words.0.clone(), DEADLINE)).await {
+    match within(node.read(|words| words.0.clone())).await {
         Ok(words) => words,
         Err(error) => panic!("{error}; {:?}; {:?}", node.status(), node.fetch_members().await),
     }

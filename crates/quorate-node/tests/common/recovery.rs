@@ -6,8 +6,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use quorate_host::Host;
 use quorate_node::fleet::{self, Fleet, GroupError, GroupId, Placement};
+use quorate_node::recovery::{BackupFile, RecoverError, Recovered};
 use quorate_node::testing::{Process, World};
-use quorate_node::{BackupFile, NodeId, RecoverError, Recovered, StateMachine};
+use quorate_node::{NodeId, StateMachine};
 
 use crate::common::fleet::{Lines, fleets, hasty, learner, start, write, write_all};
 use crate::common::{DEADLINE, Place, repeat, world};

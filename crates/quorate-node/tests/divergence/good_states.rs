@@ -259,8 +259,8 @@ async fn the_log_for_a_rollback_does_not_fill_the_disk() {
     // The snapshot contains the mismatch. A replay does not blame the former program for it, and the alarm stays.
     node.propose(String::new()).await.unwrap();
     node.shutdown().await;
-    let found = quorate_node::replay(place.dir(1), Meter { total: 0, fee: 0 }).unwrap();
-    assert!(matches!(found.verdict, quorate_node::ReplayVerdict::NotCompared { .. }), "{found}");
+    let found = quorate_node::divergence::replay(place.dir(1), Meter { total: 0, fee: 0 }).unwrap();
+    assert!(matches!(found.verdict, quorate_node::divergence::ReplayVerdict::NotCompared { .. }), "{found}");
     assert_eq!(start(0).await.divergences().len(), 1);
 }
 

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use quorate_node::{BackupError, BackupFile, BackupInfo};
+use quorate_node::recovery::{BackupError, BackupFile, BackupInfo};
 use tokio::time::Instant;
 
 use super::snapshots::{large, large_fleets};

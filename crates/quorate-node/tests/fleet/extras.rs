@@ -1,10 +1,12 @@
 //! The state machine of a single node runs in a fleet: with time, timers, a feed, request ids and keys, and with its data.
 
+use quorate_node::errors::NotAccepted;
+use quorate_node::events::FeedError;
 use quorate_node::fleet::{Group, StorageEngine as _, StreamedImport};
+use quorate_node::membership::Member;
+use quorate_node::recovery::BackupError;
 use quorate_node::sessions::Client;
-use quorate_node::{
-    BackupError, Failed, FeedError, IdempotencyKey, Member, NotAccepted, ProposeError, Snapshot as _,
-};
+use quorate_node::{Failed, IdempotencyKey, ProposeError, Snapshot as _};
 
 use super::*;
 use crate::common::engine::{Engine, Map, append};

@@ -1,7 +1,7 @@
 //! A fleet replaces failed voters of its catalog, and the replicas of sick nodes.
 
 use quorate_node::fleet::BalancingChange::AbsenceMax;
-use quorate_node::{AttributesChange, MemberKind};
+use quorate_node::membership::{AttributesChange, MemberKind};
 use tokio::time::sleep;
 
 use super::balance::{listed, until_shares};

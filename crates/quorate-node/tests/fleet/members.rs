@@ -1,6 +1,7 @@
 //! The groups of a fleet keep their copies while members leave, are replaced, lose their disks, or get them back.
 
-use quorate_node::{MembershipError, NotReady, id_on_machine};
+use quorate_node::membership::{MembershipError, id_on_machine};
+use quorate_node::monitoring::NotReady;
 
 use super::*;
 
@@ -292,7 +293,7 @@ async fn readiness_counts_a_voter_that_waits_to_move_away_and_ignores_a_target_t
 async fn a_leader_without_a_successor_keeps_its_replicas() {
     let place = Place::new();
     let [one, _two, _three, four, five] = fleets(&place).await;
-    one.node().set_quorum_rule(quorate_node::QuorumRule::Copies(2)).await.unwrap();
+    one.node().set_quorum_rule(quorate_node::membership::QuorumRule::Copies(2)).await.unwrap();
     // Node 3 is the only spare member, and the group keeps a quorum.
     one.create(1, Placement::voters([1, 2]).with_learners([4, 5])).await.unwrap();
     write(&one, 1, "first").await;

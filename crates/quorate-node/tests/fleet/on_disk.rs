@@ -1,11 +1,11 @@
 //! Groups whose states share a storage engine. Crashes at every step are left to the cluster checker.
 
+use quorate_node::errors::NotAccepted;
+use quorate_node::events::FeedError;
 use quorate_node::fleet::Group;
+use quorate_node::recovery::BackupInfo;
 use quorate_node::sessions::Client;
-use quorate_node::{
-    BackupInfo, Disk, DiskStateMachine as _, FeedError, IdempotencyKey, NotAccepted, ProposeError,
-    StartError, StopReason,
-};
+use quorate_node::{Disk, DiskStateMachine as _, IdempotencyKey, ProposeError, StartError, StopReason};
 
 use super::skip::named;
 use super::*;

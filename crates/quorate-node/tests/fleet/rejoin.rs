@@ -1,10 +1,10 @@
 //! A further survivor joins a recovered cluster with its replicas, or is refused. It can still be recovered itself.
 
-use quorate_node::{RecoverError, inspect};
+use quorate_node::recovery::{RecoverError, inspect};
 
 use super::*;
 
-async fn look(place: &Place, node: NodeId) -> quorate_node::Survivor {
+async fn look(place: &Place, node: NodeId) -> quorate_node::recovery::Survivor {
     let dir = place.dir(node);
     blocking(move || inspect(dir)).await.unwrap()
 }

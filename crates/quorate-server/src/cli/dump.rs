@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate::rt::nonpoison::Mutex;
 use quorate_node::input::Lines;
-use quorate_node::read_backup_with;
+use quorate_node::recovery::read_backup_with;
 use quorate_node::secret::shown_file;
 use quorate_service::Failure;
 use quorate_service::extension::cli::{

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::NodeId;
+use quorate_node::membership::create_cluster;
 use quorate_node::show::quoted;
-use quorate_node::{NodeId, create_cluster};
 use quorate_service::Failure;
 use quorate_service::extension::cli::Exit;
 use serde_json::json;

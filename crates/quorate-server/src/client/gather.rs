@@ -18,13 +18,11 @@ use quorate::rt::nonpoison::Mutex;
 use quorate_node::sessions::RequestId;
 use quorate_service::Client;
 use quorate_service::extension::client::{HttpResponse, NoResponse, served_within};
-use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{
-    BATCH_FORMAT, BATCH_HEADER, BATCH_MAX, BatchReply, BatchRequest, CLUSTER_HEADER, LEADER_HEADER,
-    LEADER_ID_HEADER, ReadRequest, TIMEOUT_HEADER, Write,
+    BATCH_HEADER, BATCH_MAX, CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, ReadRequest, TIMEOUT_HEADER,
 };
 use crate::binary_batch::{self, BatchWrite, MEDIA_TYPE};
 use crate::machine::Expect;
@@ -67,13 +65,8 @@ struct BatchTarget {
     server: String,
     reads: bool,
     requests: Arc<Semaphore>,
-    /// Whether the server accepts batches. An older one never gets any: it would close the connection without reading
-    /// them, and leave the next request on it in doubt.
-    accepts: AtomicBool,
-    /// Whether a response had the binary form.
-    knows_binary: AtomicBool,
-    /// Whether a request was refused in that form, by a proxy or by an older server that has taken the address.
-    refuses_binary: AtomicBool,
+    /// Whether a proxy does not pass the binary form. Each operation then gets a request of its own.
+    is_refused: AtomicBool,
 }
 
 /// The writes for one server, or the reads.
@@ -90,8 +83,8 @@ pub(super) enum Way {
     Gathered,
 }
 
-/// The response to one operation, and whether its batch had the binary form. `None` if it must be sent in a request of its own.
-type Answer = Result<Option<(HttpResponse, bool)>, NoResponse>;
+/// The response to one operation. `None` if it must be sent in a request of its own.
+type Answer = Result<Option<HttpResponse>, NoResponse>;
 
 /// A queued operation.
 struct QueuedOperation {
@@ -104,10 +97,9 @@ struct QueuedOperation {
 /// Operations that are sent together.
 #[derive(Default)]
 struct RequestBatch {
+    reads: bool,
     /// In the binary form.
     body: Vec<u8>,
-    /// Whether it is sent in that form too.
-    is_binary: bool,
     replies: Vec<oneshot::Sender<Answer>>,
     /// The first and the last deadline.
     deadlines: Option<(Instant, Instant)>,
@@ -137,15 +129,11 @@ impl Lanes {
             lanes.clear();
         }
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let (requests, (accepts, knows_binary, refuses_binary)) =
-            (Arc::new(Semaphore::new(REQUESTS_MAX)), Default::default());
         let target = Arc::new(BatchTarget {
             server: server.to_owned(),
             reads,
-            requests,
-            accepts,
-            knows_binary,
-            refuses_binary,
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            is_refused: AtomicBool::new(false),
         });
         TokioRuntime::spawn(run(Arc::new(client.clone()), target.clone(), queued));
         let lane = Arc::new(BatchQueue { target, queue });
@@ -157,7 +145,7 @@ impl Lanes {
 impl BatchQueue {
     /// An operation is sent at once if no other one is in flight.
     pub(super) fn way(&self) -> Way {
-        if !self.target.accepts.load(Ordering::Relaxed) {
+        if self.target.is_refused.load(Ordering::Relaxed) {
             return Way::Alone(None);
         }
         if self.target.requests.available_permits() < REQUESTS_MAX {
@@ -168,13 +156,6 @@ impl BatchQueue {
             .clone()
             .try_acquire_owned()
             .map_or(Way::Gathered, |place| Way::Alone(Some(place)))
-    }
-
-    /// Learns from the response to a single request whether the server accepts batches.
-    pub(super) fn learn(&self, response: &HttpResponse) {
-        if response.header(BATCH_HEADER) == Some(BATCH_FORMAT) {
-            self.target.accepts.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Sends an operation together with others.
@@ -212,7 +193,7 @@ async fn run(client: Arc<Client>, target: Arc<BatchTarget>, mut queue: mpsc::Rec
         let Ok(place) = target.requests.clone().acquire_owned().await else { return };
         // Callers whose responses have just arrived often continue at once.
         tokio::task::yield_now().await;
-        let mut batch = RequestBatch { is_binary: target.takes_binary(), ..RequestBatch::default() };
+        let mut batch = RequestBatch { reads: target.reads, ..RequestBatch::default() };
         next = batch.add(first);
         while next.is_none()
             && let Ok(waiting) = queue.try_recv()
@@ -230,8 +211,8 @@ async fn run(client: Arc<Client>, target: Arc<BatchTarget>, mut queue: mpsc::Rec
 impl RequestBatch {
     /// Adds an operation, unless its caller has given up. Returns it if it belongs into the next batch.
     fn add(&mut self, waiting: QueuedOperation) -> Option<QueuedOperation> {
-        // In JSON, a byte of a key may take six.
-        let bytes = self.body.len() * if self.is_binary { 1 } else { 6 };
+        // The keys of reads are sent in JSON, where a byte may take six.
+        let bytes = self.body.len() * if self.reads { 6 } else { 1 };
         if self.replies.len() >= BATCH_MAX || bytes >= BATCH_BYTES_MAX {
             return Some(waiting);
         }
@@ -263,46 +244,55 @@ impl RequestBatch {
         let Some((first, last)) = self.deadlines else { return };
         let within = served_within(first.saturating_duration_since(Instant::now()));
         let answered = async {
-            let request = target.request(within, self.body.into(), self.is_binary)?;
+            let request = target.request(within, self.body.into())?;
             let response = client.send_unless_replaced(&target.server, request, last).await?;
             let (status, mut headers) = (response.status, response.headers.clone());
             let is_binary = binary_batch::is_named(&headers, header::CONTENT_TYPE);
+            let is_from_node = headers.contains_key(BATCH_HEADER);
             // The others describe the body.
             headers = [LEADER_HEADER, LEADER_ID_HEADER, CLUSTER_HEADER]
                 .into_iter()
                 .filter_map(|name| Some((HeaderName::from_static(name), headers.remove(name)?)))
                 .collect();
             let body = response.bytes().await.map_err(NoResponse::lost)?;
-            Ok::<_, NoResponse>((status, headers, body, is_binary))
+            Ok::<_, NoResponse>((status, headers, body, is_binary, is_from_node))
         };
-        let (status, headers, body, is_binary) = match answered.await {
+        let (status, headers, body, is_binary, is_from_node) = match answered.await {
             Ok(answered) => answered,
             Err(failed) => {
                 self.replies.into_iter().for_each(|reply| drop(reply.send(Err(failed.clone()))));
                 return;
             }
         };
-        target.knows_binary.fetch_or(is_binary, Ordering::Relaxed);
-        // The server was replaced by one without batches.
-        let is_unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
+        // A node responds with 403 too, if the token lacks a role. That says nothing about the form.
         let is_refused =
-            self.is_binary && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
-        // Each operation alone may pass a proxy's limit for bodies.
-        if is_unknown || is_refused || status == StatusCode::PAYLOAD_TOO_LARGE {
-            target.accepts.fetch_and(!is_unknown, Ordering::Relaxed);
-            target.refuses_binary.fetch_or(is_refused, Ordering::Relaxed);
+            !is_from_node && [StatusCode::FORBIDDEN, StatusCode::UNSUPPORTED_MEDIA_TYPE].contains(&status);
+        // Each operation alone may pass a proxy's limit for bodies, or its list of paths.
+        let may_pass_alone =
+            [StatusCode::PAYLOAD_TOO_LARGE, StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED]
+                .contains(&status);
+        if is_refused || may_pass_alone {
+            target.is_refused.fetch_or(is_refused, Ordering::Relaxed);
             self.replies.into_iter().for_each(|reply| drop(reply.send(Ok(None))));
             return;
         }
-        // Without a result for each operation, the response to the batch is the response to each of them.
-        let results = split(status, &body, is_binary, self.replies.len());
-        let (is_binary, mut results) = (is_binary && results.is_some(), results.into_iter().flatten());
-        for reply in self.replies {
-            let (status, body) = results.next().unwrap_or_else(|| (status, body.clone()));
+
+        let results = if !status.is_success() {
+            // The error of the batch is that of each operation.
+            vec![(status, body); self.replies.len()]
+        } else if let Some(results) = split(&body, self.replies.len()).filter(|_| is_binary) {
+            results
+        } else {
+            // A proxy may have dropped the header `Accept`. The writes may be applied, so they are in doubt until a retry succeeds.
+            target.is_refused.store(true, Ordering::Relaxed);
+            let lost = NoResponse::lost("the response to a batch lacks the binary result of each operation");
+            self.replies.into_iter().for_each(|reply| drop(reply.send(Err(lost.clone()))));
+            return;
+        };
+        for (reply, (status, body)) in self.replies.into_iter().zip(results) {
             // The values of a batch of reads are limited together.
             let is_over = target.reads && status == StatusCode::PAYLOAD_TOO_LARGE;
-            let response =
-                (!is_over).then(|| (HttpResponse::whole(status, headers.clone(), body), is_binary));
+            let response = (!is_over).then(|| HttpResponse::whole(status, headers.clone(), body));
             // Ignore callers that gave up.
             let _ = reply.send(Ok(response));
         }
@@ -315,41 +305,20 @@ fn too_late() -> NoResponse {
 }
 
 impl BatchTarget {
-    fn takes_binary(&self) -> bool {
-        !self.reads
-            && self.knows_binary.load(Ordering::Relaxed)
-            && !self.refuses_binary.load(Ordering::Relaxed)
-    }
-
-    fn request(
-        &self,
-        within: Duration,
-        operations: Bytes,
-        is_binary: bool,
-    ) -> Result<Request<Full<Bytes>>, NoResponse> {
-        let (body, media_type) = match is_binary {
-            true => (operations, MEDIA_TYPE),
-            false => (self.json(&operations).map_err(NoResponse::unsent)?.into(), "application/json"),
+    fn request(&self, within: Duration, operations: Bytes) -> Result<Request<Full<Bytes>>, NoResponse> {
+        let (path, media_type, body) = if self.reads {
+            let keys = binary_batch::decode_all(&operations).map_err(NoResponse::unsent)?;
+            let json = serde_json::to_vec(&ReadRequest { keys }).map_err(NoResponse::unsent)?;
+            ("read", "application/json", json.into())
+        } else {
+            ("batch", MEDIA_TYPE, operations)
         };
-        Request::post(format!("http://{}/v1/{}", self.server, if self.reads { "read" } else { "batch" }))
+        Request::post(format!("http://{}/v1/{path}", self.server))
             .header(TIMEOUT_HEADER, within.as_millis().to_string())
             .header(header::CONTENT_TYPE, media_type)
-            .header(header::ACCEPT, format!("{MEDIA_TYPE}, application/json"))
+            .header(header::ACCEPT, MEDIA_TYPE)
             .body(Full::new(body))
             .map_err(NoResponse::unsent)
-    }
-
-    /// Converts operations from the binary form.
-    fn json(&self, operations: &Bytes) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
-        if self.reads {
-            return Ok(serde_json::to_vec(&ReadRequest { keys: binary_batch::decode_all(operations)? })?);
-        }
-        let converted = |(id, write): (RequestId, BatchWrite<'_>)| {
-            Some((id.to_string(), Write::of(&write.into_command(operations))?))
-        };
-        let (requests, writes) =
-            binary_batch::decode_all(operations)?.into_iter().filter_map(converted).unzip();
-        Ok(serde_json::to_vec(&BatchRequest { writes, requests })?)
     }
 }
 
@@ -380,20 +349,11 @@ impl BatchOperation<'_> {
 }
 
 /// Splits the response to a batch into the status and the body for each operation.
-pub(crate) fn split(
-    status: StatusCode,
-    body: &Bytes,
-    is_binary: bool,
-    number: usize,
-) -> Option<Vec<(StatusCode, Bytes)>> {
+pub(crate) fn split(body: &Bytes, number: usize) -> Option<Vec<(StatusCode, Bytes)>> {
     let part = |(status, bytes)| Some((StatusCode::from_u16(status).ok()?, body.slice_ref(bytes)));
-    let results: Option<Vec<_>> = if is_binary {
-        binary_batch::decode_all(body).ok()?.into_iter().map(part).collect()
-    } else {
-        let reply: BatchReply<&RawValue> = serde_json::from_slice(body).ok()?;
-        reply.results.into_iter().map(|result| part((result.status, result.body.get().as_bytes()))).collect()
-    };
-    results.filter(|results| status.is_success() && results.len() == number)
+    let results: Vec<_> =
+        binary_batch::decode_all(body).ok()?.into_iter().map(part).collect::<Option<_>>()?;
+    (results.len() == number).then_some(results)
 }
 
 /// An encoded operation. It is taken once: by the task that sends it, or by its caller when it gives up. So an operation
@@ -447,9 +407,11 @@ mod tests {
             assert!(batch.add(waiting(b"1", SECOND).0).is_none());
         }
         assert!(batch.add(waiting(b"1", SECOND).0).is_some());
-        let mut batch = RequestBatch::default();
-        assert!(batch.add(waiting(&[b'1'; BATCH_BYTES_MAX / 5], SECOND).0).is_none());
-        assert!(batch.add(waiting(b"1", SECOND).0).is_some());
+        for (reads, bytes) in [(false, BATCH_BYTES_MAX), (true, BATCH_BYTES_MAX / 5)] {
+            let mut batch = RequestBatch { reads, ..RequestBatch::default() };
+            assert!(batch.add(waiting(&vec![b'1'; bytes], SECOND).0).is_none());
+            assert!(batch.add(waiting(b"1", SECOND).0).is_some());
+        }
     }
 
     #[test]
@@ -483,12 +445,12 @@ mod tests {
 
     #[test]
     fn each_write_gets_its_own_part_of_the_response() {
-        let body =
-            Bytes::from_static(br#"{"results":[{"status":200,"body":{"a":1}},{"status":412,"body":[]}]}"#);
-        let parts = split(StatusCode::OK, &body, false, 2).unwrap();
-        assert_eq!(parts[0], (StatusCode::OK, Bytes::from_static(br#"{"a":1}"#)));
-        assert_eq!(parts[1], (StatusCode::PRECONDITION_FAILED, Bytes::from_static(b"[]")));
-        assert!(split(StatusCode::OK, &body, false, 3).is_none(), "a result is missing");
-        assert!(split(StatusCode::SERVICE_UNAVAILABLE, &body, false, 2).is_none());
+        let mut body = Vec::new();
+        binary_batch::append(&mut body, &(200_u16, "a"));
+        binary_batch::append(&mut body, &(412_u16, "[]"));
+        let body = Bytes::from(body);
+        let parts = split(&body, 2).unwrap();
+        assert_eq!(parts, [(StatusCode::OK, "a".into()), (StatusCode::PRECONDITION_FAILED, "[]".into())]);
+        assert!(split(&body, 3).is_none(), "a result is missing");
     }
 }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::NodeId;
+use quorate_node::divergence::{Refilled, Verification};
+use quorate_node::monitoring::QuorumStatus;
 use quorate_node::tls::ClientTls;
-use quorate_node::{NodeId, QuorumStatus, Refilled, Verification};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

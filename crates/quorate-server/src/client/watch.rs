@@ -222,12 +222,10 @@ fn parse(block: &[u8]) -> Result<Block, String> {
         }
     }
     match name {
-        "start" | "progress" => {
-            // Earlier versions send no id with the start.
-            data.parse()
-                .map(|revision| Block::Progress(revision, is_part || name == "start"))
-                .map_err(|_| format!("{data:?} is not a revision"))
-        }
+        "start" | "progress" => data
+            .parse()
+            .map(|revision| Block::Progress(revision, is_part))
+            .map_err(|_| format!("{data:?} is not a revision")),
         "change" => {
             let block = if is_part { Block::Part } else { Block::Change };
             serde_json::from_str(data).map(block).map_err(|error| error.to_string())

@@ -9,7 +9,7 @@ use std::{io, mem};
 
 use bytes::Bytes;
 use quorate::rt::nonpoison::Mutex;
-use quorate_node::RaftMetadataChanges;
+use quorate_node::disk::RaftMetadataChanges;
 use quorate_tables::engine::Store;
 use quorate_tables::engine::gaps::{Gaps, KeySpan};
 use quorate_tables::engine::scheduler::{Backend, Scheduler, Shared};

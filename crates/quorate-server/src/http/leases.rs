@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
-use quorate_node::{Node, Role, Time};
+use quorate_node::monitoring::Role;
+use quorate_node::{Node, Time};
 use quorate_service::extension::http::{self as service, JsonBody};
 
 use super::app::{KvCaller, Requested};

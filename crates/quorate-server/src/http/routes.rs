@@ -13,7 +13,9 @@ use crate::api::{BATCH_FORMAT, BATCH_HEADER};
 use crate::config::COMMAND_BYTES_MAX;
 use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
-pub(crate) static PROFILE: Profile = {
+/// What a [`Server`](quorate_service::Server) must know about the routes for keys. It serves them once it
+/// [hosts](quorate_service::Server::host) a [`KeyValueNode`](crate::node::KeyValueNode).
+pub static PROFILE: Profile = {
     let mut profile = Profile::PLAIN;
     profile.size_heading = Some("keys");
     profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \

@@ -1,7 +1,7 @@
 //! Parsers of the server and its client, for fuzzers.
 
 use axum::Json;
-use axum::http::{StatusCode, Uri};
+use axum::http::Uri;
 use bytes::Bytes;
 use quorate_node::sessions::RequestId;
 use quorate_service::extension::http::without_mark;
@@ -59,7 +59,7 @@ pub fn batch_writes(body: &Bytes) -> Result<Vec<(RequestId, Command)>, String> {
 
 /// Splits the binary response to a batch of `count` operations into their statuses and bodies. `None` if the client rejects it.
 pub fn batch_results(body: &Bytes, count: usize) -> Option<Vec<(u16, Bytes)>> {
-    let results = gather::split(StatusCode::OK, body, true, count)?;
+    let results = gather::split(body, count)?;
     Some(results.into_iter().map(|(status, body)| (status.as_u16(), body)).collect())
 }
 

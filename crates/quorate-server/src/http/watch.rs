@@ -16,7 +16,6 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use futures_util::stream::{self, Stream};
 use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ReadError};
@@ -25,13 +24,13 @@ use quorate_service::extension::http::{RETRY_AFTER_MS, UNBUFFERED};
 use super::app::{KvApp, KvCaller};
 use super::authorize::KvGrant;
 use super::error::ApiError;
-use super::events::{EventPage, EventText, UnreadEvents, cut, revisions};
+use super::events::{EventPage, EventText, UnreadEvents, cut};
 use super::query::Params;
 use crate::access::{AccessError, TokenId};
-use crate::api::{EventId, PROGRESS_HEADER, TIMEOUT_HEADER};
+use crate::api::{EventId, PROGRESS_HEADER};
 use crate::leases::SHARE_TIMES;
 use crate::machine::Readable;
-use crate::watch::{Change, WatchError, Watcher};
+use crate::watch::{WatchError, Watcher};
 
 /// Maximum number of concurrent watches.
 const WATCHES_MAX: usize = 1024;
@@ -71,10 +70,6 @@ struct WatchEvents {
     last_id: EventId,
     /// Number of changes of the first revision that the client has from an earlier watch.
     known: usize,
-    /// See [`needs_single_changes`].
-    is_single: bool,
-    /// Whether the page ends before a revision that such a client cannot follow.
-    is_blocked: bool,
     confirmed: Pin<Box<dyn Future<Output = bool> + Send>>,
     ended: bool,
     _place: WatchPlace,
@@ -95,34 +90,20 @@ pub(super) async fn watch(
     // Linearizable: the watch starts after every write acknowledged before, and not on a node that lost its cluster.
     let client = grant.clone();
     let start = move |state: &dyn Readable| {
-        let watch = || client.view(state)?.watch(&prefix, after.map(|after| after.revision));
-        Ok::<_, AccessError>((watch()?, watch()?, state.revision()))
+        let watcher = client.view(state)?.watch(&prefix, after.map(|after| after.revision))?;
+        Ok::<_, AccessError>((watcher, state.revision()))
     };
-    let (watcher, mut ahead, newest) = node.query(false, start).await??;
+    let (watcher, newest) = node.query(false, start).await??;
     watcher.check()?;
-    let (known, is_single) = (after.map_or(0, |after| after.further), needs_single_changes(&headers));
+    let known = after.map_or(0, |after| after.further);
     let last_id = EventId { revision: watcher.revision(), further: known };
     if last_id.revision > newest {
         return Err(unknown_revision(last_id.revision, newest));
     }
-    if is_single && ahead.next().now_or_never().transpose()?.is_some_and(|changes| singles(&changes) == 0) {
-        return Err(several_changes());
-    }
     let pages = [app.watches.unread.keep(EventText::of_start(last_id))].into();
     let confirmed = confirm(Node::clone(&app.node));
-    let events = WatchEvents {
-        app,
-        grant,
-        watcher,
-        pages,
-        last_id,
-        known,
-        is_single,
-        is_blocked: false,
-        confirmed,
-        ended: false,
-        _place: place,
-    };
+    let events =
+        WatchEvents { app, grant, watcher, pages, last_id, known, confirmed, ended: false, _place: place };
     let headers = [
         (header::CONTENT_TYPE.as_str(), "text/event-stream".to_owned()),
         (PROGRESS_HEADER, PROGRESS_PERIOD.as_millis().to_string()),
@@ -136,23 +117,6 @@ fn unknown_revision(after: u64, newest: u64) -> ApiError {
         "there is no revision {after}, the newest is {newest}: it belongs to another cluster, or to one that was erased; \
          read the range again, and watch from its revision"
     );
-    ApiError::new(StatusCode::GONE, "dropped", error)
-}
-
-/// Whether this is the Rust client of a version without transactions, which sends a timeout and no user agent. It ignores ids,
-/// and resumes after the revision of its last change. So a connection that breaks within a revision would lose the rest unnoticed.
-fn needs_single_changes(headers: &HeaderMap) -> bool {
-    headers.contains_key(TIMEOUT_HEADER) && !headers.contains_key(header::USER_AGENT)
-}
-
-/// The number of changes before the first revision that has several.
-fn singles(changes: &[Change]) -> usize {
-    revisions(changes).take_while(|changes| changes.len() == 1).count()
-}
-
-fn several_changes() -> ApiError {
-    let error = "the next revision has several changes, which this client cannot follow: read the range again, and watch from \
-                 its revision; a newer client, or one that sends a user-agent, gets such changes";
     ApiError::new(StatusCode::GONE, "dropped", error)
 }
 
@@ -181,7 +145,7 @@ pub(super) fn watched(uri: &Uri) -> Result<(String, Option<EventId>), ApiError> 
 fn confirm(node: Node<()>) -> Pin<Box<dyn Future<Output = bool> + Send>> {
     Box::pin(async move {
         tokio::time::sleep(PROGRESS_PERIOD).await;
-        node.read_within(|_| (), PROGRESS_PERIOD).await.is_ok()
+        node.with_timeout(PROGRESS_PERIOD).read(|_| ()).await.is_ok()
     })
 }
 
@@ -203,7 +167,7 @@ impl WatchEvents {
                 return Some(self.end(error));
             }
             if !self.ended && !self.app.node.is_serving() {
-                // After this code, clients of all versions continue on another member.
+                // After this code, clients continue on another member.
                 return Some(self.end(ApiError::unavailable("stopped", ReadError::Diverged)));
             }
             while let Some(page) = self.pages.front_mut() {
@@ -218,9 +182,6 @@ impl WatchEvents {
             if self.ended {
                 return None;
             }
-            if self.is_blocked {
-                return Some(self.end(several_changes()));
-            }
             let unread = self.app.watches.unread.clone();
             let pages = tokio::select! {
                 biased;
@@ -228,11 +189,7 @@ impl WatchEvents {
                 error = self.app.authorizer.revoked(&self.grant) => return Some(self.end(error)),
                 _ = self.app.node.stopped() => return Some(self.stop()),
                 changes = self.watcher.next() => match changes {
-                    Ok(changes) => {
-                        let count = if self.is_single { singles(&changes) } else { changes.len() };
-                        self.is_blocked = count < changes.len();
-                        unread.keep_changes(changes.get(..count).unwrap_or_default(), mem::take(&mut self.known))
-                    }
+                    Ok(changes) => unread.keep_changes(&changes, mem::take(&mut self.known)),
                     Err(error) => return Some(self.end(error)),
                 },
                 is_confirmed = &mut self.confirmed => {

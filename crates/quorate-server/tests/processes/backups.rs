@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use quorate_node::BackupInfo;
+use quorate_node::recovery::BackupInfo;
 
 use crate::cluster::{Cluster, PROGRAM, Server, WRITE_PAUSE, fetch, free_address, quorate, stderr, until};
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use futures_util::future::join_all;
-use quorate_node::Uid;
+use quorate_node::membership::Uid;
 use quorate_server::api::{Done, MemberId, NewMember};
 use quorate_server::client::ClientError;
 use tokio::net::TcpListener;

@@ -163,7 +163,10 @@ impl Cluster {
 
     pub(crate) async fn voters(&self) -> Vec<u64> {
         let members = self.client.status(true).await.unwrap().members;
-        let voters = members.members.iter().filter(|member| member.kind == quorate_node::MemberKind::Voter);
+        let voters = members
+            .members
+            .iter()
+            .filter(|member| member.kind == quorate_node::membership::MemberKind::Voter);
         voters.map(|member| member.id).collect()
     }
 }

@@ -2,7 +2,8 @@
 
 use std::process::Stdio;
 
-use quorate_node::{MemberKind, NodeId};
+use quorate_node::NodeId;
+use quorate_node::membership::MemberKind;
 use quorate_server::client::{Client, Consistency};
 use tempfile::TempDir;
 use tokio::process::Child;

@@ -72,7 +72,7 @@ async fn a_flipped_bit_is_found_and_refilled() {
     .await;
 
     let refilled = third.ok(&["member", "refill", "3", "--json", "--token-file", token]).await;
-    let refilled: quorate_node::Refilled = serde_json::from_str(&refilled).unwrap();
+    let refilled: quorate_node::divergence::Refilled = serde_json::from_str(&refilled).unwrap();
     let saved = quorate(&["dump", "--from", refilled.saved.to_str().unwrap()]).await;
     assert!(String::from_utf8_lossy(&saved.stdout).contains("cpple"), "{saved:?}");
     third.ok(&["verify", "--token-file", token]).await;

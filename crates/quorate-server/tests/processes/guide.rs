@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
-use quorate_node::{MemberKind, Role};
+use quorate_node::membership::MemberKind;
+use quorate_node::monitoring::Role;
 use quorate_server::client::{Client, Consistency, RangeQuery};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};

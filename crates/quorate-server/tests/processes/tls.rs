@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node::MemberKind;
+use quorate_node::membership::MemberKind;
 use quorate_node::tls::ClientTls;
 use quorate_server::client::Consistency;
 

@@ -6,7 +6,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_node::{AlarmKind, QuorumStatus, StateMachine as _};
+use quorate_node::monitoring::QuorumStatus;
+use quorate_node::{AlarmKind, StateMachine as _};
 use quorate_server::api::{Pair, StatusReply};
 use quorate_server::client::{Consistency, RangeQuery};
 use quorate_server::machine::KeyValue;
@@ -551,18 +552,4 @@ async fn read_data(golden: &Path) {
         server.ok(&["delete", "e"]).await;
         assert_eq!(server.terminate().await, Some(0));
     }
-}
-
-#[tokio::test]
-async fn the_flag_init_still_begins_a_cluster_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut server = Server::new(1, dir.path().join("data"));
-    server.flags = vec!["--init".to_owned()];
-    server.start();
-    server.caught_up().await;
-    server.ok(&["put", "greeting", "hello"]).await;
-    assert_eq!(server.terminate().await, Some(0));
-    server.start();
-    server.caught_up().await;
-    assert_eq!(server.ok(&["get", "greeting"]).await, "hello");
 }

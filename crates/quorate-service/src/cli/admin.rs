@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_node::{AttributesChange, MemberKind, NodeId, QuorumRule};
+use quorate_node::NodeId;
+use quorate_node::membership::{AttributesChange, MemberKind, QuorumRule};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;

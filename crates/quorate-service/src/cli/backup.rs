@@ -9,8 +9,9 @@ use std::time::Duration;
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::recovery::{BackupError, BackupFile, BackupInfo, PartialBackup};
 use quorate_node::show::quoted;
-use quorate_node::{AlarmKind, BackupError, BackupFile, BackupInfo, NodeId, PartialBackup};
+use quorate_node::{AlarmKind, NodeId};
 use serde_json::json;
 
 use crate::application::Application;

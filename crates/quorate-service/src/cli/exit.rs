@@ -247,7 +247,7 @@ mod tests {
             (StartError::NoSpace { path: dir() }, Exit::Failed, "no_space"),
             (StartError::Bind { addr: addr(), attempts: 3, cause: "taken".into() }, Exit::Failed, "bind"),
             (StartError::Storage { cause: "torn".into() }, Exit::Failed, "start"),
-            (quorate_node::ConfigError::Unspecified { addr: addr() }.into(), Exit::Usage, "config"),
+            (quorate_node::errors::ConfigError::Unspecified { addr: addr() }.into(), Exit::Usage, "config"),
         ];
         for (error, exit, code) in starts {
             let failure = Failure::new(exit, code, &error);

@@ -11,12 +11,13 @@ use clap::{Args, Subcommand};
 use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
 use quorate_host::fs::File;
+use quorate_node::NodeId;
 use quorate_node::fleet::{
     EncodedState, FleetStatus, GroupId, GroupStatus, GroupSurvey, Origin, Placement, Restored, SavedGroup,
     SavedGroups,
 };
+use quorate_node::recovery::BackupFile;
 use quorate_node::secret::shown_file;
-use quorate_node::{BackupFile, NodeId};
 
 use crate::api::Done;
 use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done, this_node};

@@ -8,8 +8,11 @@ use std::sync::Arc;
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_node::fleet;
+use quorate_node::membership::ClusterId;
+use quorate_node::monitoring::LogPosition;
+use quorate_node::recovery::{RecoverError, Survivor, inspect as inspect_dir};
 use quorate_node::show::quoted;
-use quorate_node::{ClusterId, LogPosition, RecoverError, Survivor, fleet, inspect as inspect_dir};
 use serde_json::json;
 
 use crate::application::Application;

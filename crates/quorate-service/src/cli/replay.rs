@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_host::Host;
-use quorate_node::{Replay, ReplayError, ReplayVerdict, has_state_on_disk};
+use quorate_node::disk::has_state_on_disk;
+use quorate_node::divergence::{Replay, ReplayError, ReplayVerdict};
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};

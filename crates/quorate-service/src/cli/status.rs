@@ -5,7 +5,9 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_host::Host;
-use quorate_node::{AlarmKind, MemberKind, MemberStatus, Members, QuorumRule, QuorumStatus, Role};
+use quorate_node::AlarmKind;
+use quorate_node::membership::{MemberKind, MemberStatus, Members, QuorumRule};
+use quorate_node::monitoring::{QuorumStatus, Role};
 use serde::Serialize;
 use tokio::time::timeout;
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_node::NodeId;
+use quorate_node::divergence::Verification;
 use quorate_node::fleet::GroupId;
-use quorate_node::{NodeId, Verification};
 use serde_json::json;
 use tokio::time::timeout;
 

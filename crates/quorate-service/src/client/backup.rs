@@ -13,7 +13,7 @@ use crate::api::StatusReply;
 /// Maximum pause while a server sends a backup that it has prepared.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// The bytes of a backup. Write them to a [`BackupFile`](quorate_node::BackupFile), which verifies them.
+/// The bytes of a backup. Write them to a [`BackupFile`](quorate_node::recovery::BackupFile), which verifies them.
 #[derive(Debug)]
 pub struct BackupStream {
     server: String,

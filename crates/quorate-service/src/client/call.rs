@@ -127,7 +127,7 @@ impl<'a> Call<'a> {
             request = request.header(REQUEST_HEADER, id.to_string());
         }
         if self.kind == CallKind::Stream {
-            // Lets the application distinguish this client from older ones, which may not understand all events.
+            // Without this header, a key-value server of 0.1.5 ends a watch at the first revision with several changes.
             request = request.header(header::USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
         }
         if self.accepts_named {

@@ -29,9 +29,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after a replacement in which new requests to the former leader are abandoned too. They were queued behind earlier ones.
 const QUEUED_MAX: Duration = Duration::from_secs(1);
 
-/// Time after a replacement in which a report of the former leader counts as late if it has no term. Later, that node may lead again.
-const LATE_MAX: Duration = Duration::from_secs(5);
-
 /// The leader with which one member had contact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LeaderReport {
@@ -66,7 +63,7 @@ pub(super) struct LeaderReports {
 }
 
 impl LeaderReport {
-    /// Reads the report of a follower. Those of older versions have no id, and so no order.
+    /// Reads the report of a follower.
     fn in_headers(response: &HttpResponse) -> Option<Self> {
         let address = response.header(LEADER_HEADER)?.to_owned();
         let (term, node) = response.header(LEADER_ID_HEADER)?.split_once('-')?;
@@ -104,13 +101,9 @@ impl LeaderReports {
     }
 
     /// Records the leader that a response names. Returns whether to follow it.
-    pub(super) fn note_header(&mut self, leader: &str, response: &HttpResponse) -> bool {
-        match LeaderReport::in_headers(response) {
-            Some(report) => self.note_leader(&report) != ReportOutcome::Outdated,
-            None => {
-                self.replaced.as_ref().is_none_or(|(former, at)| former != leader || at.elapsed() > LATE_MAX)
-            }
-        }
+    pub(super) fn note_header(&mut self, response: &HttpResponse) -> bool {
+        LeaderReport::in_headers(response)
+            .is_some_and(|report| self.note_leader(&report) != ReportOutcome::Outdated)
     }
 
     /// Forgets the leader if another cluster has its address. Otherwise, probes would ignore a cluster that was restored there.
@@ -200,7 +193,7 @@ impl<S> Client<S> {
     /// Returns the leader with which this member has contact. The member responds without asking others.
     async fn probe(&self, member: &str) -> Option<LeaderReport> {
         let response = self.ask(member, "/v1/status", PROBE_TIMEOUT).await.ok()?;
-        if self.http.is_foreign(member, &response) {
+        if response.is_from_other_cluster() {
             // Its cluster id stays even if the user has named it, so that the next request tries the other servers first.
             self.route().forget(member);
             return None;

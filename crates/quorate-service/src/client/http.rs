@@ -29,7 +29,7 @@ use crate::secret::Secret;
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time after which the client closes an idle connection. Servers close theirs later, so that no request is sent on a
-/// connection that the server is closing. Those of older versions wait for a minute.
+/// connection that the server is closing.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// Silence of a server after which the client checks whether to wait any longer.
@@ -129,13 +129,6 @@ impl Http {
         self.only_cluster.clone().or_else(|| self.clusters.lock().get(without_prefix(server)).cloned())
     }
 
-    /// Whether a response comes from another cluster than the expected one. Log-only nodes of older versions only name theirs.
-    pub(super) fn is_foreign(&self, server: &str, response: &HttpResponse) -> bool {
-        let differs = |named| self.cluster_of(server).is_some_and(|expected| expected != named);
-        response.status == StatusCode::MISDIRECTED_REQUEST
-            || response.headers.get(CLUSTER_HEADER).is_some_and(differs)
-    }
-
     /// Sends a request. The head of the response must arrive before `deadline`, and the body too, unless it `is_endless`.
     pub async fn send(
         &self,
@@ -226,6 +219,11 @@ impl HttpResponse {
     /// The value of a header, if it is there and is text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Whether the server belongs to another cluster than the one that the request has named.
+    pub(super) fn is_from_other_cluster(&self) -> bool {
+        self.status == StatusCode::MISDIRECTED_REQUEST
     }
 
     pub(super) fn has_header_of_node(&self) -> bool {

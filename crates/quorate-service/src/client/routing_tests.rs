@@ -64,12 +64,6 @@ fn naming_in(cluster: &str, leader: &str, term: u64) -> Response {
     response
 }
 
-fn learn_from_old_follower(client: &Client, leader: &str) {
-    let mut headers = naming(leader, 0).headers().clone();
-    headers.remove(LEADER_ID_HEADER);
-    client.update_route(&read(), "follower", &HttpResponse::whole(StatusCode::OK, headers, Bytes::new()));
-}
-
 async fn is_left(client: &Client, server: &str) -> bool {
     tokio::time::timeout(LONG, client.until_lost(&read(), server, Instant::now())).await.is_ok()
 }
@@ -154,29 +148,6 @@ async fn dropped_events_are_not_read_from_another_cluster() {
 }
 
 #[tokio::test]
-async fn a_log_only_node_of_another_cluster_does_not_lead_there() {
-    let theirs = serve(async |_| "\"theirs\"".into_response()).await;
-    let log_only = serve(move |_| {
-        let mut response = rejection(StatusCode::SERVICE_UNAVAILABLE, "log_only");
-        response.headers_mut().extend(naming_in("theirs", &theirs, 1).headers().clone());
-        std::future::ready(response)
-    })
-    .await;
-    let client = Client::new([serve(async |_| "\"ours\"".into_response()).await], LONG);
-    learn_leader(&client, &log_only, 1);
-    assert_eq!(client.get_json::<String>("/").await.unwrap(), "ours");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_report_with_a_term_corrects_one_without() {
-    let client = Client::new([], LONG);
-    learn_leader(&client, "new", 2);
-    learn_from_old_follower(&client, "old");
-    learn_leader(&client, "new", 2);
-    assert_eq!(client.route().current(), "new");
-}
-
-#[tokio::test]
 async fn a_silent_leader_of_a_restored_cluster_is_left() {
     let (former, leader) = (foreign_node().await, foreign_node().await);
     let (has_elections, named) = (Arc::new(AtomicBool::new(false)), [leader.clone(), former.clone()]);
@@ -204,32 +175,6 @@ async fn a_probe_does_not_open_an_address_to_another_cluster() {
     let idle_feed = client.replaced(&leader, Instant::now());
     assert!(tokio::time::timeout(Duration::from_secs(2), idle_feed).await.is_err());
     assert!(is_rejected(&client, &foreign).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_follower_does_not_lead_to_a_replaced_leader() {
-    let client = Client::new([], LONG);
-    learn_leader(&client, "old", 1);
-    learn_leader(&client, "new", 2);
-    learn_from_old_follower(&client, "old");
-    assert_eq!(client.route().current(), "new");
-    tokio::time::sleep(LONG).await;
-    learn_from_old_follower(&client, "old");
-    assert_eq!(client.route().current(), "old", "it was elected again");
-}
-
-#[tokio::test]
-async fn a_log_only_node_of_another_cluster_does_not_refuse_the_token() {
-    let theirs = foreign_node().await;
-    let log_only = serve(move |_| {
-        let mut response = rejection(StatusCode::UNAUTHORIZED, "unauthorized");
-        response.headers_mut().extend(naming_in("theirs", &theirs, 1).headers().clone());
-        std::future::ready(response)
-    })
-    .await;
-    let client = Client::new([serve(async |_| "null".into_response()).await], LONG);
-    learn_leader(&client, &log_only, 1);
-    assert_eq!(client.get_json("/v1/status").await, Ok(()));
 }
 
 #[tokio::test]

@@ -1,7 +1,8 @@
 //! Verifications and refills. They may take hours, so the client's timeout only limits the search for a server that accepts them.
 
+use quorate_node::NodeId;
+use quorate_node::divergence::{Refilled, Verification};
 use quorate_node::fleet::GroupId;
-use quorate_node::{NodeId, Refilled, Verification};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 

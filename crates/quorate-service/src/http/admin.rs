@@ -8,8 +8,10 @@ use axum::routing::post;
 use axum::{Json, Router};
 use quorate_host::Host;
 use quorate_node::address::check_address;
+use quorate_node::membership::{Member, MemberKind, MembershipError};
+use quorate_node::monitoring::QuorumStatus;
 use quorate_node::sessions::RequestId;
-use quorate_node::{Member, MemberKind, MembershipError, Node, NodeId, QuorumStatus};
+use quorate_node::{Node, NodeId};
 
 use super::app::{App, Requested, TimedNode, time_limit};
 use super::authorize::{Admin, Grant};

@@ -36,7 +36,7 @@ pub(super) fn admit(app: &App, terms: &Terms, request: &mut Request) -> Result<A
         DefaultBodyLimit::max(terms.body_max).apply(request);
         let mut body = Counted::body(take(request.body_mut()), memory.clone());
         // A body in chunks announces no length, and `DefaultBodyLimit` binds only the extractors that buffer it.
-        if !terms.may_raise_limit && body.size_hint().exact().is_none() {
+        if body.size_hint().exact().is_none() {
             request.extensions_mut().insert(BodyLimit(terms.body_max));
             body = Body::new(Limited::new(body, terms.body_max));
         }

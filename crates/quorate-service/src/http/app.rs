@@ -8,8 +8,9 @@ use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::Response;
+use quorate_node::Node;
+use quorate_node::events::LeadershipWatch;
 use quorate_node::sessions::RequestId;
-use quorate_node::{LeadershipWatch, Node};
 use tokio::sync::watch::Receiver;
 
 use super::authorize::Authorizer;

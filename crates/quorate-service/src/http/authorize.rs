@@ -11,7 +11,8 @@ use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use quorate_node::{Node, ReadError, Role};
+use quorate_node::monitoring::Role;
+use quorate_node::{Node, ReadError};
 use subtle::ConstantTimeEq as _;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -219,7 +220,7 @@ impl Authorizer {
     async fn ask(&self, node: &Node<()>, digest: &Digest) -> Result<Grant, ApiError> {
         let asked = async {
             let _place = self.questions.acquire().await;
-            node.read_within(|()| (), node.scaled_timeout(ASK_MAX)).await
+            node.with_timeout(node.scaled_timeout(ASK_MAX)).read(|()| ()).await
         };
         match timeout(node.scaled_timeout(ASK_MAX), asked).await {
             // This node has the newest tokens now.

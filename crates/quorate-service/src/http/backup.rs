@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::{Backup, BackupError};
+use quorate_node::recovery::{Backup, BackupError};
 
 use super::app::App;
 use super::authorize::Admin;

@@ -8,9 +8,9 @@ use axum::Json;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_node::{
-    BootstrapError, JoinError, MembershipError, NodeId, NotAccepted, ProposeError, ReadError, show,
-};
+use quorate_node::errors::NotAccepted;
+use quorate_node::membership::{BootstrapError, JoinError, MembershipError};
+use quorate_node::{NodeId, ProposeError, ReadError, show};
 
 use crate::access::AccessError;
 use crate::api::{ErrorBody, Outcome, REPLICAS_MOVING};
@@ -238,7 +238,6 @@ impl ApiError {
             NotAccepted::TooManyKeys | NotAccepted::TooManyKeyBytes => {
                 Self::unavailable("too_many_idempotency_keys", error)
             }
-            NotAccepted::KeysTooNew { .. } => Self::unavailable("too_new", error),
             NotAccepted::Reused | NotAccepted::KeyReused => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error)
             }
@@ -361,10 +360,11 @@ impl From<JsonRejection> for ApiError {
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::ClusterId;
+    use quorate_node::membership::ClusterId;
     use std::time::Duration;
 
-    use quorate_node::{OutcomeUnknown, StopReason};
+    use quorate_node::StopReason;
+    use quorate_node::errors::OutcomeUnknown;
 
     use super::*;
 

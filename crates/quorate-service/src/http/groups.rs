@@ -19,10 +19,11 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::Host;
 use quorate_host::fs::{File, OpenOptions};
+use quorate_node::ProposeError;
 use quorate_node::fleet::{
     BalancingChange, EncodedState, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
 };
-use quorate_node::{BackupError, ProposeError};
+use quorate_node::recovery::BackupError;
 use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 
@@ -312,7 +313,7 @@ impl From<GroupError> for ApiError {
             GroupError::TooLarge { .. } => "too_large",
             GroupError::NoSpace { .. } => "no_space",
             GroupError::OverQuota { .. } => "over_quota",
-            GroupError::TooNew { .. } | GroupError::NotUpgraded { .. } => "too_new",
+            GroupError::TooNew { .. } => "too_new",
             GroupError::Stopped(_) => "stopped",
             _ => "failed",
         };

@@ -18,7 +18,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_node::{ClusterStatus, History, LeadershipWatch, Members, QuorumStatus};
+use quorate_node::events::LeadershipWatch;
+use quorate_node::membership::Members;
+use quorate_node::monitoring::{ClusterStatus, History, QuorumStatus};
 use serde::Serialize;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -105,7 +107,7 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
         .route("/page.js", file("text/javascript; charset=utf-8", SCRIPT))
 }
 
-/// Sends the [status of the cluster](quorate_node::ClusterStatus), with its quorums and its history, as a server-sent event, each second and
+/// Sends the [status of the cluster](quorate_node::monitoring::ClusterStatus), with its quorums and its history, as a server-sent event, each second and
 /// when the leader changes.
 pub(super) async fn live(State(app): State<App>, grant: Grant, headers: HeaderMap) -> Response {
     let members = app.node.members();

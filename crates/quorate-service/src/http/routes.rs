@@ -8,8 +8,8 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, any, get, on};
+use quorate_node::monitoring::{Alarm, Role};
 use quorate_node::show::escaped;
-use quorate_node::{Alarm, Role};
 
 use super::app::App;
 use super::authorize::may_see_details;
@@ -46,8 +46,6 @@ pub struct Terms {
     pub is_checked_once: bool,
     /// Maximum size of the body, in bytes. A body in chunks fails when its handler reads more.
     pub body_max: usize,
-    /// Whether a handler may read a body in chunks beyond `body_max`. Released applications of `Service` can rely on that.
-    pub(crate) may_raise_limit: bool,
     /// Whether it changes nothing, so that it can still be rejected if there is no memory for its response.
     pub is_read: bool,
     /// Memory to reserve for a stream, in bytes: the piece that it prepares.
@@ -66,7 +64,6 @@ impl Terms {
             is_served_locked: false,
             is_checked_once: true,
             body_max: JSON_BYTES_MAX,
-            may_raise_limit: false,
             is_read,
             piece_bytes: 0,
         }
@@ -132,7 +129,7 @@ pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, tab
 
 /// Puts the admission in front of routes that need no token.
 pub(crate) fn public(routes: Router, app: &App) -> Router {
-    guard(routes, app, |method, _| Terms { may_raise_limit: true, ..Terms::new(method, None) })
+    guard(routes, app, |method, _| Terms::new(method, None))
 }
 
 /// For routes that take JSON: rejects query parameters, and conditional headers in a POST.

@@ -5,8 +5,9 @@
 use axum::Json;
 use axum::extract::State;
 use futures_util::stream::{self, StreamExt as _};
+use quorate_node::ReadError;
+use quorate_node::divergence::{RefillError, Refilled, Verification};
 use quorate_node::fleet::{Fleet, GroupError};
-use quorate_node::{ReadError, RefillError, Refilled, Verification};
 
 use super::app::App;
 use super::authorize::Admin;

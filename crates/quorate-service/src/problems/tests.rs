@@ -32,7 +32,9 @@ impl Cluster {
 
     fn alarm(mut self, id: NodeId, kind: &str, text: &str) -> Self {
         let alarms = self.nodes.get_mut(&id).unwrap()["alarms"].as_array_mut().unwrap();
-        alarms.push(json!({ "kind": kind, "text": text }));
+        alarms.push(
+            json!({ "kind": kind, "text": text, "is_shown_by_survey": ([SILENT, ILL].contains(&text)) }),
+        );
         self
     }
 
@@ -234,7 +236,4 @@ fn an_upgrade_is_no_fault_and_names_the_program_of_each_node() {
     assert_eq!(Cluster::new().programs(json!({ "1": mail("2.0", "a") })).problems(), [""; 0]);
     let unnamed = json!({ "1": mail("", "0123456789"), "2": mail("", "b"), "3": mail("", "b") });
     assert!(Cluster::new().programs(unnamed).problems()[0].contains("Node 1 runs mail build 01234567."));
-
-    let unsupported = Cluster::new().alarm(1, "mixed_versions", "node 3 runs Quorate 0.1.3");
-    assert_eq!(unsupported.problems(), ["!Node 3 runs Quorate 0.1.3"]);
 }

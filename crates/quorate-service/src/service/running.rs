@@ -10,7 +10,8 @@ use axum::http::Method;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
 use quorate_node::fleet::{Fleet, Restored};
-use quorate_node::{BackupError, Node, StateMachine};
+use quorate_node::recovery::BackupError;
+use quorate_node::{Node, StateMachine};
 use tokio::task::JoinSet;
 
 use super::relay::GroupReads;
@@ -150,5 +151,5 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
 fn terms(method: &Method, route: &str) -> Terms {
     let is_read = [Method::GET, Method::HEAD].contains(method) || state::is_query(route);
     let role = if is_read { TokenRole::Read } else { TokenRole::Write };
-    Terms { is_read, is_checked_once: true, may_raise_limit: true, ..Terms::new(method, Some(role)) }
+    Terms { is_read, is_checked_once: true, ..Terms::new(method, Some(role)) }
 }

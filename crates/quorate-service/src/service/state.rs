@@ -10,8 +10,10 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use quorate_codec::one_way::Form;
+use quorate_node::errors::NotAccepted;
+use quorate_node::events::FeedError;
 use quorate_node::fleet::{Group, GroupError, GroupId};
-use quorate_node::{FeedError, Node, NotAccepted, ProposeError, StateMachine};
+use quorate_node::{Node, ProposeError, StateMachine};
 
 use super::reads::{FeedRead, LocalState, QueryRead, ReadHandlers, StateAnswer, StateRead, unread};
 use super::relay::{GroupReads, RelayShare};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use axum::Router;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
+use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::fleet::{self, Fleet, GroupId, Limits, StorageEngine};
-use quorate_node::{
-    BackupError, BackupInfo, Builder, ClusterId, Disk, DiskStateMachine, Failed, Node, NodeId, RecoverError,
-    Recovered, Replay, ReplayError, StartError, StateMachine, Survivor,
-};
+use quorate_node::membership::ClusterId;
+use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
+use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Node, NodeId, StartError, StateMachine};
 
 use super::ServiceParts;
 use super::running::RunningService;
@@ -89,15 +89,15 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory
     }
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
-        quorate_node::restore(file, dir, id, self.0())
+        quorate_node::recovery::restore(file, dir, id, self.0())
     }
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
-        quorate_node::recover(dir, others, lose_entries, self.0())
+        quorate_node::recovery::recover(dir, others, lose_entries, self.0())
     }
 
     fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
-        Ok(vec![quorate_node::replay(dir, self.0())?])
+        Ok(vec![quorate_node::divergence::replay(dir, self.0())?])
     }
 }
 
@@ -118,15 +118,15 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
     }
 
     fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
-        quorate_node::restore_on_disk(file, dir, id, self.opener())
+        quorate_node::recovery::restore_on_disk(file, dir, id, self.opener())
     }
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
-        quorate_node::recover_on_disk(dir, others, lose_entries, self.opener())
+        quorate_node::recovery::recover_on_disk(dir, others, lose_entries, self.opener())
     }
 
     fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
-        Ok(vec![quorate_node::replay_on_disk(dir, backup, self.opener())?])
+        Ok(vec![quorate_node::divergence::replay_on_disk(dir, backup, self.opener())?])
     }
 }
 
@@ -285,50 +285,5 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceP
 
     fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
         self.storage.replay(dir, backup)
-    }
-}
-
-// Releases have this impl.
-impl<S: StateMachine> Application for super::Service<S> {
-    fn name(&self) -> &'static str {
-        self.0.name()
-    }
-
-    fn profile(&self) -> &'static Profile {
-        self.0.profile()
-    }
-
-    fn has_groups(&self) -> bool {
-        self.0.has_groups()
-    }
-
-    fn places(&self) -> &'static [StatePlace] {
-        self.0.places()
-    }
-
-    fn start(
-        &self,
-        builder: Builder,
-        place: StatePlace,
-    ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
-        self.0.start(builder, place)
-    }
-
-    fn restore(
-        &self,
-        place: StatePlace,
-        file: &Path,
-        dir: &Path,
-        id: NodeId,
-    ) -> Result<(ClusterId, BackupInfo), BackupError> {
-        self.0.restore(place, file, dir, id)
-    }
-
-    fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError> {
-        self.0.recover(dir, others, lose_entries)
-    }
-
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
-        self.0.replay(dir, backup)
     }
 }

@@ -45,7 +45,8 @@ pub(super) struct Member<S> {
 impl<S: Ledger> Member<S> {
     /// The only member of a new cluster.
     pub(super) async fn bootstrap(groups: Groups, dir: &Path) -> Self {
-        let first = Self::serve(groups, dir, "--id 1 --init").await;
+        let first = Self::serve(groups, dir, "--id 1").await;
+        first.ok("init").await;
         if groups == Groups::Many {
             first.ok("group create 1 --copies 1").await;
             first.ok("group move 1 --voters 1").await;

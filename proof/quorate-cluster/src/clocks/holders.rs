@@ -145,7 +145,7 @@ impl Lock {
             (self.key.clone(), self.ttl.as_millis() as u64, Arc::new(OnceLock::new()));
         let shared = response.clone();
         cluster.spawn(through, |node| async move {
-            let propose = async |command| match node.propose_within(command, REQUEST_MAX).await {
+            let propose = async |command| match node.with_timeout(REQUEST_MAX).propose(command).await {
                 Ok(Response::Written { revision, .. }) => Some(revision),
                 _ => None,
             };

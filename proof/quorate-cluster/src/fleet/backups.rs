@@ -6,8 +6,9 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use quorate_node::Node;
 use quorate_node::fleet::{GroupId, Limits, Placement};
-use quorate_node::{BackupFile, Node};
+use quorate_node::recovery::BackupFile;
 use tokio::time::sleep;
 
 use crate::fleet::any_fleet::AnyFleet;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_node::AttributesChange;
 use quorate_node::fleet::{BalancingChange, GroupError, GroupId, ListedGroup, Placement};
+use quorate_node::membership::AttributesChange;
 use tokio::time::{Instant, sleep};
 
 use crate::acts::Verb;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::rt::nonpoison::Mutex;
+use quorate_node::Snapshot as _;
 use quorate_node::fleet::{GroupError, GroupId, GroupSnapshot, Placement};
-use quorate_node::{MembershipError, Snapshot as _};
+use quorate_node::membership::MembershipError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::divergence::application::{Mark, release_of};

@@ -10,10 +10,9 @@ use std::sync::Arc;
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_host::{Host, StoredFile as _, fs};
+use quorate_node::disk::RaftMetadataChanges;
 use quorate_node::fleet::{GroupId, Slot, StorageEngine};
-use quorate_node::{
-    Batch, DiskStateMachine, Failed, Feed, NoSpaceYet, RaftMetadataChanges, Snapshot, StateMachine, Time,
-};
+use quorate_node::{Batch, DiskStateMachine, Failed, Feed, NoSpaceYet, Snapshot, StateMachine, Time};
 
 use crate::fleet::ledger::{Command, Frozen, Ledger};
 use crate::fleet::on_disk::{EngineCall, HEAVY, HEAVY_BYTES, INJECTED, begin, engines, is_starved};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate_node::Members;
 use quorate_node::fleet::{GroupId, Placement};
+use quorate_node::membership::Members;
 use tokio::time::{Instant, sleep_until};
 
 use crate::acts::{Act, Verb};

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_host::fs;
+use quorate_node::NodeId;
 use quorate_node::fleet::{GroupId, Placement};
-use quorate_node::{MemberKind, Members, MembershipError, NodeId};
+use quorate_node::membership::{MemberKind, Members, MembershipError};
 use tokio::time::sleep;
 
 use crate::acts::Verb;

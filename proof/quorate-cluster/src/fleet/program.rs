@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use quorate_host::fs;
 use quorate_node::fleet::{Limits, Placement};
+use quorate_node::membership::id_on_machine;
 use quorate_node::tls::{Authority, TlsFiles};
-use quorate_node::{Builder, Node, NodeId, StartError, StopReason, id_on_machine};
+use quorate_node::{Builder, Node, NodeId, StartError, StopReason};
 use tokio::sync::mpsc;
 
 use crate::divergence::VERIFY_EVERY;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 use quorate_host::fs;
-use quorate_node::Recovered;
 use quorate_node::fleet::{self, GroupId, Placement};
+use quorate_node::recovery::Recovered;
 use tokio::time::{Instant, sleep};
 
 use crate::acts::{Verb, digits};

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_host::fs;
+use quorate_node::AlarmKind;
+use quorate_node::divergence::{Refilled, Verification};
 use quorate_node::fleet::{self, GroupError};
-use quorate_node::{AlarmKind, Refilled, Verification};
 
 use crate::acts::Verb;
 use crate::divergence::Replicas;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use quorate_node::{Refilled, Verification};
+use quorate_node::divergence::{Refilled, Verification};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

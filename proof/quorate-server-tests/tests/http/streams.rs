@@ -75,7 +75,8 @@ async fn caches_keep_nothing_and_proxies_pass_streams_on() {
 async fn an_event_source_gets_a_temporary_error_as_an_event() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (starting, server) = (http::Server::start(listener), Server::fresh().await);
+    let (starting, server) =
+        (quorate_service::Server::start_with(listener, None, &PROFILE), Server::fresh().await);
     let ask = async |address: &str, path: &str, accept: &str| {
         let request = server.http.get(format!("http://{address}{path}"));
         request.header("accept", accept).header("last-event-id", "7").send().await.unwrap()

@@ -141,21 +141,13 @@ async fn a_watch_continues_after_each_change_of_a_revision() {
 }
 
 #[tokio::test]
-async fn an_earlier_rust_client_never_gets_a_part_of_a_revision() {
+async fn a_watch_with_a_timeout_and_no_user_agent_gets_all_changes_of_a_revision() {
     let server = Server::founded().await;
-    let earlier = [("quorate-timeout-ms", "60000")];
-    let single = server.transact(&["w/a", "other"]).await;
-    let several = server.transact(&["w/b", "w/c"]).await;
-    let changes = changes_until(server.watch_with("prefix=w/&after=0", &earlier).await, "\"dropped\"").await;
-    assert_eq!(changes, [("w/a".into(), single.to_string())]);
-    assert_eq!(
-        server.watch_with(&format!("prefix=w/&after={single}"), &earlier).await.status(),
-        StatusCode::GONE
-    );
-    assert_eq!(
-        server.watch_with(&format!("prefix=w/&after={several}"), &earlier).await.status(),
-        StatusCode::OK
-    );
+    server.transact(&["w/a", "w/b"]).await;
+    server.transact(&["w/end"]).await;
+    let watch = server.watch_with("prefix=w/&after=0", &[("quorate-timeout-ms", "60000")]).await;
+    let keys = Vec::from_iter(changes_until(watch, "w/end").await.into_iter().map(|(key, _)| key));
+    assert_eq!(keys[..2], ["w/a", "w/b"]);
     server.stop().await;
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate::log_id::LogIdOptionExt;
 use quorate::type_config::alias::StoredMembershipOf;
 use quorate_core::Membership;
-use quorate_node::Member;
+use quorate_node::membership::Member;
 
 use crate::library::types::{LogId, Types};
 

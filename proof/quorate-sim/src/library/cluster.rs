@@ -7,7 +7,7 @@ use quorate::errors::Fatal;
 use quorate::{Config, RaftMetrics, ReadPolicy};
 use quorate_log::Options;
 use quorate_log::sim_disk::{PowerCut, SimDisk};
-use quorate_node::{Member, Uid};
+use quorate_node::membership::{Member, Uid};
 use quorate_rt::WatchReceiver;
 
 use crate::invariants::i11_order::Order;

@@ -19,7 +19,7 @@ use quorate::type_config::alias::SnapshotOf;
 use quorate::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use quorate_grpc::testing::{AppendPart, SnapshotAnswer};
 use quorate_grpc::{SnapshotFiles, SnapshotSource, testing as codec};
-use quorate_node::Member;
+use quorate_node::membership::Member;
 use quorate_rt::{AsyncRuntime, Select2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

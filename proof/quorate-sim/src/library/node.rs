@@ -158,7 +158,7 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let reaches = move |index| {
         reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))
     };
-    let snapshots = Arc::new(snapshots.of(&shared, disk, reaches));
+    let snapshots = Arc::new(snapshots.of(&shared, reaches));
     let covered =
         snapshots.newest().and_then(|stored| stored.position.applied).max(shared.position().applied);
     watch.has_snapshot(id, covered.map_or(0, |last| last.index + 1));

@@ -2,8 +2,9 @@
 
 use quorate::type_config::alias;
 use quorate_log::sim_disk::SimDisk;
+use quorate_node::membership::Member;
+use quorate_node::testing;
 use quorate_node::testing::{ApplyReply, LogCommand, NodeTypes};
-use quorate_node::{Member, testing};
 use quorate_server::machine::KeyValue;
 
 use crate::library::runtime::SimRuntime;

@@ -9,8 +9,8 @@ use quorate::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
 use quorate::{Membership, RaftLogReader, RaftSnapshotBuilder, SnapshotMeta};
 use quorate_log::sim_disk::{Fault, Left, PowerCut, SimDisk};
 use quorate_log::{Codec, LogError, Options, Postcard};
+use quorate_node::membership::{Member, Uid};
 use quorate_node::testing::{LogCommand, encode};
-use quorate_node::{Member, Uid};
 use quorate_rt::Oneshot;
 use quorate_rt_tokio::TokioOneshot;
 

@@ -19,7 +19,7 @@ use crate::storage::state_bytes::EncodedState;
 
 impl<S: StateMachine> Fleet<S> {
     /// Takes a backup of all groups of the cluster, also of those without a replica on this node. Write the bytes to a
-    /// [`BackupFile`](crate::BackupFile), on this machine or another one. It verifies them, and tells if a group is
+    /// [`BackupFile`](crate::recovery::BackupFile), on this machine or another one. It verifies them, and tells if a group is
     /// missing.
     ///
     /// Each group is consistent by itself, and holds every command that was acknowledged before this call. **The backup is no snapshot
@@ -55,13 +55,13 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// [`BackupError::Incomplete`] counts the missing groups, and names up to 100; [`partial_backup_to`](Self::partial_backup_to) saves
-    /// the others. Also those of [`backup`](Self::backup) and of [`BackupFile`](crate::BackupFile).
+    /// the others. Also those of [`backup`](Self::backup) and of [`BackupFile`](crate::recovery::BackupFile).
     pub async fn backup_to(&self, file: impl Into<PathBuf>) -> Result<BackupInfo, BackupError> {
         Backups::new(&self.client).backup_to(file.into()).await
     }
 
     /// As [`backup`](Self::backup), but if groups are missing, the others can still be restored. End the file with
-    /// [`BackupFile::finish_partial`](crate::BackupFile::finish_partial). It counts as a backup of the cluster only if
+    /// [`BackupFile::finish_partial`](crate::recovery::BackupFile::finish_partial). It counts as a backup of the cluster only if
     /// no group is missing.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// Those of [`backup`](Self::backup) and of [`BackupFile`](crate::BackupFile). [`BackupError::Incomplete`] if the
+    /// Those of [`backup`](Self::backup) and of [`BackupFile`](crate::recovery::BackupFile). [`BackupError::Incomplete`] if the
     /// catalog loses its quorum.
     pub async fn partial_backup_to(&self, file: impl Into<PathBuf>) -> Result<PartialBackup, BackupError> {
         Backups::new(&self.client).partial_backup_to(file.into()).await

@@ -28,7 +28,7 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// As for [`read_backup`](crate::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
+    /// As for [`read_backup`](crate::recovery::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
     /// this backup.
     pub async fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         &self,

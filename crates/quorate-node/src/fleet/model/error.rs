@@ -72,11 +72,6 @@ pub enum GroupError {
     /// The request id or the idempotency key of the command was rejected, as a [`Node`](crate::Node) would reject it.
     #[error(transparent)]
     Request(ProposeError),
-    /// A member may run release 0.1.2, which would stop its replica at the command. Only release 0.1.3 returns this.
-    #[error(
-        "not accepted: every member must confirm that its groups have time, request ids and idempotency keys, and node {member} {cause}"
-    )]
-    NotUpgraded { member: NodeId, cause: String },
 }
 
 impl GroupError {
@@ -99,11 +94,7 @@ impl GroupError {
             Self::NotHere { .. } => 421,
             Self::Overloaded { .. } => 429,
             Self::NoResponse { .. } => 500,
-            Self::NoLeader { .. }
-            | Self::NoSpace { .. }
-            | Self::Failed { .. }
-            | Self::NotUpgraded { .. }
-            | Self::Stopped(_) => 503,
+            Self::NoLeader { .. } | Self::NoSpace { .. } | Self::Failed { .. } | Self::Stopped(_) => 503,
             Self::OutcomeUnknown { .. } | Self::Timeout { .. } => 504,
             Self::OverQuota { .. } => 507,
             Self::Catalog(error) | Self::Request(error) => error.http_status(),

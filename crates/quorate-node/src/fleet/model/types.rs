@@ -161,18 +161,6 @@ pub struct GroupSnapshot {
 }
 
 impl GroupSnapshot {
-    /// The snapshot of a state that is in no group yet.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Snapshot::write_snapshot`].
-    #[deprecated(
-        note = "use `GroupSnapshot::at`: a group that starts from this one repeats the log indexes that the state has seen"
-    )]
-    pub fn of<S: Snapshot>(state: &S) -> io::Result<Self> {
-        Self::at(state, 0)
-    }
-
     /// The snapshot of a state that has seen log indexes up to `index`, such as a part of what [`read_at`](crate::fleet::Group::read_at) has read.
     /// A group that starts from it continues with greater indexes. Give 0 only for a state that no command has changed.
     ///

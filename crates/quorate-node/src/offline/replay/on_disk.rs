@@ -30,7 +30,7 @@ use crate::storage::{backup_file, log_only};
 /// The folder of the scratch stores, in the data directory.
 const SCRATCH: &str = "replay.tmp";
 
-/// As [`replay`](crate::replay), for a node that is [started on disk](crate::Builder::start_on_disk) with the same `open`.
+/// As [`replay`](crate::divergence::replay), for a node that is [started on disk](crate::Builder::start_on_disk) with the same `open`.
 ///
 /// Begins with an empty state, which needs the whole log, or with a `backup` of the cluster that the log continues. The result is compared
 /// with the stored state. Needs space for a second state in the folder `replay.tmp` of `dir`, which it removes at the end.

@@ -116,7 +116,7 @@ pub trait StateMachine: Snapshot {
     /// A command: it is proposed, stored in the log of every node, and applied.
     ///
     /// Each command is encoded and decoded again before it is proposed. If the result is not the same command, it is
-    /// rejected with [`NotAccepted::Invalid`](crate::NotAccepted::Invalid).
+    /// rejected with [`NotAccepted::Invalid`](crate::errors::NotAccepted::Invalid).
     type Command: Serialize + DeserializeOwned + Send + 'static;
 
     /// The result of [`apply`](Self::apply), which is returned to the caller that proposed the command.
@@ -256,7 +256,7 @@ pub trait StateMachine: Snapshot {
         self.clock().is_some()
     }
 
-    /// Tells the state that it continues in a new cluster, after it was [restored](crate::restore) from a backup. All
+    /// Tells the state that it continues in a new cluster, after it was [restored](crate::recovery::restore) from a backup. All
     /// later commands have greater indexes than `index`.
     ///
     /// Clients of the old cluster may have seen any index up to it. So a state that uses indexes as revisions must not
@@ -265,7 +265,7 @@ pub trait StateMachine: Snapshot {
     fn restored(&mut self, _index: u64) {}
 
     /// Whether a command makes the state smaller. Such commands are accepted while a full disk or memory makes the cluster reject
-    /// all others with [`NotAccepted::NoSpace`](crate::NotAccepted::NoSpace). By default, no command does.
+    /// all others with [`NotAccepted::NoSpace`](crate::errors::NotAccepted::NoSpace). By default, no command does.
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }
@@ -279,7 +279,7 @@ pub trait StateMachine: Snapshot {
     }
 
     /// What a remote client asks for with a command, to detect a request id that a client uses for two commands. The second
-    /// one is then rejected with [`NotAccepted::Reused`](crate::NotAccepted::Reused), instead of answered with the response
+    /// one is then rejected with [`NotAccepted::Reused`](crate::errors::NotAccepted::Reused), instead of answered with the response
     /// to the first one.
     ///
     /// By default, the whole command is compared. All copies of a request must ask for the same. So if your server adds something that

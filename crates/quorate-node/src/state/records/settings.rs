@@ -1,6 +1,6 @@
 //! Settings of the cluster: the attributes of its members, and the kind of its quorum rule.
 //!
-//! They are neither in the membership nor in [`Member`](crate::Member), whose encoding is fixed. A command of the node
+//! They are neither in the membership nor in [`Member`](crate::membership::Member), whose encoding is fixed. A command of the node
 //! itself replaces them as a whole. Only the leader writes one, after it has seen all earlier ones, so members need not agree on
 //! how to combine two. Snapshots and Raft metadata hold the settings only if they are not the default.
 //!

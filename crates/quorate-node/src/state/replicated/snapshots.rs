@@ -139,11 +139,9 @@ impl<C: NodeTypes, D: Directory> NodeSnapshots<C, D> {
     }
 
     /// The snapshots of this state, which may be on disk. `reaches` tells whether the log holds all entries after an index.
-    /// The directory is that of [`open`](Self::open); the released signature repeats it.
     pub fn of(
         self,
         replicated: &ReplicatedState<C>,
-        _directory: D,
         reaches: impl Fn(u64) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self { backing: replicated.backing.clone(), views: SerializedViews::new(reaches), ..self }
@@ -553,7 +551,7 @@ mod tests {
         let disk = SimDisk::new(1);
         let log_only = ReplicatedState::<NodeConfig>::log_only(0);
         let snapshots = NodeSnapshots::<NodeConfig, _>::open(disk.clone()).unwrap();
-        let snapshots = snapshots.of(&log_only, disk, |_| true);
+        let snapshots = snapshots.of(&log_only, |_| true);
         let header = encode(&position(7)).unwrap();
         let length = u32::try_from(header.len()).unwrap();
         let whole = [&1u32.to_le_bytes(), &length.to_le_bytes(), &header[..], &[7; 1000]].concat();

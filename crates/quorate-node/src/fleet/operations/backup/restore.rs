@@ -98,7 +98,7 @@ pub struct SavedGroups {
     decoders: [Decoder; 2],
 }
 
-/// As [`quorate_node::recover`](crate::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
+/// As [`quorate_node::recovery::recover`](crate::recovery::recover), for a stopped node of a fleet whose cluster has lost its quorum. Blocks.
 ///
 /// The node keeps its replicas, and saves those that its catalog does not list
 /// (`docs/reference/groups.md#late-survivors`). Start it, let the other survivors [`rejoin`](crate::fleet::rejoin) with

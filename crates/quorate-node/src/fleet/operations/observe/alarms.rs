@@ -8,7 +8,7 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::sleep;
 
 use super::survey::Surveys;
-use crate::api::alarm::{AlarmKind, SEE_STATUS};
+use crate::api::alarm::{Alarm, AlarmKind};
 use crate::api::status::Role;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::catalog::GROUPS_MAX;
@@ -33,7 +33,10 @@ impl HealthAlarm {
         let alarm =
             Self { client: client.downgrade(), text: Arc::default(), suspects: BTreeSet::new(), named: None };
         let text = alarm.text.clone();
-        client.node.raise_while(AlarmKind::IllGroups, move || text.lock().clone());
+        client.inner().checks.add(Arc::new(move || {
+            let text = text.lock().clone()?;
+            Some(Alarm { kind: AlarmKind::IllGroups, text, is_shown_by_survey: true })
+        }));
         client.inner().local.lifecycle().spawn(alarm.run());
     }
 
@@ -60,7 +63,9 @@ impl HealthAlarm {
             self.named = unhealthy.iter().copied().find(|group| self.suspects.contains(group));
         }
         *self.text.lock() = self.named.map(|group| {
-            phrases.push(format!("group {group} is unhealthy, and others may be: {SEE_STATUS}"));
+            phrases.push(format!(
+                "group {group} is unhealthy, and others may be: the status lists them with their causes"
+            ));
             phrases.join("; ")
         });
         self.suspects = unhealthy.into_iter().collect();
