@@ -412,7 +412,7 @@ fn library_config(options: &Builder, machines: &StoreFactory, is_repairing: bool
         max_payload_entries: PAYLOAD_ENTRIES_MAX,
         // `Proposals` limits the proposals. If one waited in the library's channel, its outcome would be unknown
         // after a timeout.
-        api_channel_size: Some(u64::MAX),
+        api_channel_size: Some(tokio::sync::Semaphore::MAX_PERMITS as u64),
         // A leader removes itself if no present voter can take over. It must then step down at once, because the new voters refuse it
         // as soon as they have applied its removal.
         removed_leader_step_down: StepDownPolicy::After(0),
