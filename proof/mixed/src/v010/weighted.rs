@@ -88,7 +88,9 @@ impl QuorumIntersection<Self> for Thresholds {
     fn intersects_with(&self, other: &Self) -> Option<bool> {
         let mut pairs = self.0.iter().zip(&other.0);
         pairs
-            .any(|((voters, own), (others, theirs))| voters == others && own + theirs > voters.iter().sum())
+            .any(|((voters, own), (others, theirs))| {
+                voters == others && own + theirs > voters.iter().sum::<u64>()
+            })
             .then_some(true)
     }
 }
