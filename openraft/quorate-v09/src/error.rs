@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use quorate::optional_serde::{Deserialize, Serialize};
 
-pub use quorate::errors::{Infallible, LearnerNotFound, NoForward, ReplicationClosed};
+pub use quorate::errors::{Infallible, NoForward, ReplicationClosed};
 pub use quorate_legacy::network_v1::{InstallSnapshotError, SnapshotMismatch};
 pub use rpc::{NetworkError, PayloadTooLarge, RPCError, RemoteError, StreamingError, Timeout, Unreachable};
 use thiserror::Error as ThisError;
@@ -210,6 +210,15 @@ pub struct NotAllowed<NID: NodeId> {
     pub last_log_id: Option<LogId<NID>>,
     /// The node's vote.
     pub vote: Vote<NID>,
+}
+
+/// A new voter is not a known node.
+#[derive(Debug, Clone, PartialEq, Eq, ThisError, Serialize, Deserialize)]
+#[serde(bound = "")]
+#[error("Learner {node_id} not found: add it as learner before adding it as a voter")]
+pub struct LearnerNotFound<NID: NodeId> {
+    /// The node.
+    pub node_id: NID,
 }
 
 /// A node cannot bootstrap a cluster without itself.

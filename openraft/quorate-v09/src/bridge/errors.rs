@@ -12,8 +12,8 @@ use super::Convert;
 use super::types::Types;
 use crate::error::{
     ChangeMembershipError, CheckIsLeaderError, ClientWriteError, EmptyMembership, Fatal, ForwardToLeader,
-    InProgress, Infallible, InitializeError, NetworkError, NotAllowed, NotInMembers, QuorumNotEnough,
-    RPCError, RaftError, StreamingError, Timeout, Unreachable,
+    InProgress, Infallible, InitializeError, LearnerNotFound, NetworkError, NotAllowed, NotInMembers,
+    QuorumNotEnough, RPCError, RaftError, StreamingError, Timeout, Unreachable,
 };
 use crate::{ErrorSubject, ErrorVerb, NodeId, RPCTypes, RaftTypeConfig, StorageError, StorageIOError};
 
@@ -112,7 +112,9 @@ impl<C: RaftTypeConfig> Convert<ClientWriteError<C::NodeId, C::Node>> for engine
                 return ClientWriteError::ForwardToLeader(leader.convert());
             }
             Self::ChangeMembershipError(Change::EmptyMembership(_)) => EmptyMembership {}.into(),
-            Self::ChangeMembershipError(Change::LearnerNotFound(error)) => error.into(),
+            Self::ChangeMembershipError(Change::LearnerNotFound(error)) => {
+                LearnerNotFound { node_id: error.node_id }.into()
+            }
             Self::ChangeMembershipError(Change::InProgress(error)) => {
                 pending(error.committed, error.membership_log_id)
             }
