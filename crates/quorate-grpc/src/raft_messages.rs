@@ -1,7 +1,7 @@
 //! Vote requests and append results on the wire.
 //!
 //! The body of a message says whether a vote request is part of a leadership transfer, and whether an append was accepted. The vote of the
-//! leader that transfers, and the hint of a conflict, travel in the message's `extension`. A node of 0.1.5 neither sends nor reads that.
+//! leader that transfers, and the hint of a conflict, travel in the message's `extension`. `quorate-grpc` 0.1.5 neither sends nor reads that.
 
 use quorate::RaftTypeConfig;
 use quorate::raft::{

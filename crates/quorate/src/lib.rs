@@ -84,7 +84,6 @@ pub use crate::type_config::alias;
 pub use crate::type_config::{RaftTypeConfig, async_runtime, impls};
 #[cfg(feature = "compat")]
 pub use crate::types::compat;
-pub use crate::types::display::MessageSummary;
 pub use crate::types::extensions::Extensions;
 pub use crate::types::node::{BasicNode, EmptyNode, Node, NodeId, NodeInfo};
 pub use crate::types::raft_state::RaftState;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::RaftError;
+use openraft::errors::{Fatal, RaftError};
 use openraft::log_id::LogId;
 use openraft::raft::VoteRequest;
 use openraft::type_config::TypeConfigExt;
@@ -104,6 +104,17 @@ async fn a_chunk_without_what_was_before_it_is_refused() {
     assert_eq!(follower.send("ss1", 8, 9).await, mismatch("ss1+0", "ss1+8"));
     follower.send("ss2", 4, follower.end()).await.unwrap();
     assert_eq!(follower.status().as_deref(), Some("done"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_node_accepts_no_chunk() {
+    let follower = Follower::start().await;
+    follower.send("one", 0, 2).await.unwrap();
+    follower.node.shutdown().await.unwrap();
+    for (name, from, to) in [("one", 2, 4), ("two", 2, 4), ("two", 0, 2)] {
+        let answer = follower.node.install_snapshot(follower.chunk(name, from, to)).await;
+        assert!(matches!(answer, Err(RaftError::Fatal(Fatal::Stopped))), "{answer:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,9 @@ pub use message::{
     InstallSnapshotRequest, InstallSnapshotResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 pub use operate::RuntimeConfigHandle;
-use quorate::ReadPolicy;
+use quorate::async_runtime::WatchReceiver as _;
+use quorate::errors::{LinearizableReadError, RaftError as EngineError};
+use quorate::{LogIdOptionExt as _, LogIndexOptionExt as _, ReadPolicy};
 use tokio::sync::{Mutex, watch};
 
 pub use crate::RaftTypeConfig;
@@ -193,7 +195,7 @@ impl<C: RaftTypeConfig> Raft<C> {
     /// Confirms with a quorum that this node leads, and waits until it has applied all entries that a read must see.
     pub async fn ensure_linearizable(&self) -> Confirmed<C, Option<LogId<C::NodeId>>> {
         let read = self.inner.engine.ensure_linearizable(ReadPolicy::ReadIndex).await;
-        let read = read.map_err(|error| error.convert())?;
+        let read = read.map_err(|error| self.unconfirmed(error))?;
         self.publish_applied(read.index());
         Ok(Some(read.log_id().clone().convert()))
     }
@@ -203,7 +205,7 @@ impl<C: RaftTypeConfig> Raft<C> {
         &self,
     ) -> Confirmed<C, (Option<LogId<C::NodeId>>, Option<LogId<C::NodeId>>)> {
         let ids = self.inner.engine.get_read_log_id(ReadPolicy::ReadIndex).await;
-        let (read, applied) = ids.map_err(|error| error.convert())?;
+        let (read, applied) = ids.map_err(|error| self.unconfirmed(error))?;
         Ok((Some(read.log_id().clone().convert()), applied.convert()))
     }
 
@@ -211,6 +213,18 @@ impl<C: RaftTypeConfig> Raft<C> {
     #[deprecated(note = "use `ensure_linearizable`")]
     pub async fn is_leader(&self) -> Confirmed<C, ()> {
         self.get_read_log_id().await.map(drop)
+    }
+
+    /// Converts the error of a read. Without a quorum, 0.9 names the whole membership, and the engine only its quorums.
+    fn unconfirmed(
+        &self,
+        mut error: EngineError<Types<C>, LinearizableReadError<Types<C>>>,
+    ) -> RaftError<Id<C>, CheckIsLeaderError<Id<C>, C::Node>> {
+        if let EngineError::APIError(LinearizableReadError::QuorumNotEnough(lacking)) = &mut error {
+            let members = self.inner.engine.role_metrics().borrow_watched().membership_config.clone();
+            lacking.cluster = members.membership().to_string();
+        }
+        error.convert()
     }
 
     // --- Other nodes.
@@ -367,7 +381,25 @@ impl<C: RaftTypeConfig<Responder = OneshotResponder<C>>> Raft<C> {
 
     /// Adds a learner. With `blocking`, waits until it lags by [`Config::replication_lag_threshold`] entries at most.
     pub async fn add_learner(&self, id: C::NodeId, node: C::Node, blocking: bool) -> Written<C> {
-        self.published(self.in_turn(self.inner.engine.add_learner(id, node, blocking)).await.convert())
+        let added = self.in_turn(self.inner.engine.add_learner(id.clone(), node, false)).await;
+        if blocking && added.is_ok() {
+            self.wait_for_small_lag(&id).await;
+        }
+        self.published(added.convert())
+    }
+
+    /// Waits until a learner lags little, or this node does not replicate to it.
+    ///
+    /// The engine's own wait also demands that the learner holds the entry that adds it. An application of 0.9 may start the learner only
+    /// after the call has returned.
+    async fn wait_for_small_lag(&self, id: &C::NodeId) {
+        let lag_max = self.inner.config.replication_lag_threshold;
+        let has_small_lag = |now: &quorate::RaftMetrics<Types<C>>| {
+            let Some(matched) = now.replication.as_ref().and_then(|peers| peers.get(id)) else { return true };
+            now.last_log_index.next_index().saturating_sub(matched.next_index()) <= lag_max
+        };
+        // The wait fails only if the node stops. The learner has been added all the same.
+        drop(self.inner.engine.wait(None).metrics(has_small_lag, "the learner lags little").await);
     }
 
     /// Runs a membership change. On a sole voter, first waits until the changes of earlier calls are committed.

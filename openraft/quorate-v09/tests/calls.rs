@@ -172,3 +172,27 @@ async fn elections_need_both_the_ticks_and_their_own_switch() {
     follower.runtime_config().elect(true);
     follower.wait(WAIT_MAX).state(ServerState::Leader, "both are on").await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_that_is_not_running_blocks_the_call_only_if_it_lags_much() {
+    let cluster = Cluster::of(1, Config { replication_lag_threshold: 10, ..Config::default() }).await;
+    let leader = cluster.node(1);
+    let add =
+        |id| tokio::time::timeout(Duration::from_secs(30), leader.add_learner(id, Default::default(), true));
+    add(2).await.unwrap().unwrap();
+
+    for key in 0..10 {
+        leader.client_write(set(key)).await.unwrap();
+    }
+    assert!(add(3).await.is_err());
+    cluster.start(3, Config::default(), Store::default()).await;
+    add(3).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_without_a_quorum_names_the_membership() {
+    let cluster = Cluster::of(2, Config::default()).await;
+    cluster.node(2).shutdown().await.unwrap();
+    let error = cluster.node(1).ensure_linearizable().await.unwrap_err().to_string();
+    assert!(error.contains("cluster: {voters:[{1:"), "{error}");
+}

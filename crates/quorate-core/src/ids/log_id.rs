@@ -64,31 +64,11 @@ where
     /// The part of the leader id that log entries carry.
     type CommittedLeaderId: RaftCommittedLeaderId;
 
-    /// The id of the entry that `leader_id` proposed at `index`.
-    ///
-    /// # Panics
-    ///
-    /// Unless the type implements it. A reference cannot, and openraft 0.10.2 has no such function. Only
-    /// [`to_type`](Self::to_type) calls it.
-    fn new(_leader_id: Self::CommittedLeaderId, _index: u64) -> Self {
-        unreachable!(
-            "this log id cannot be built from its parts: implement `RaftLogId::new`, or build a `LogId`"
-        )
-    }
-
     /// The leader that proposed the entry.
     fn committed_leader_id(&self) -> &Self::CommittedLeaderId;
 
     /// The position in the log.
     fn index(&self) -> u64;
-
-    /// Converts the id to another type.
-    fn to_type<T>(&self) -> T
-    where
-        T: RaftLogId<CommittedLeaderId = Self::CommittedLeaderId>,
-    {
-        T::new(self.committed_leader_id().clone(), self.index())
-    }
 
     /// The leader and the index.
     fn log_id_parts(&self) -> (&Self::CommittedLeaderId, u64) {
@@ -98,10 +78,6 @@ where
 
 impl<CLID: RaftCommittedLeaderId> RaftLogId for LogId<CLID> {
     type CommittedLeaderId = CLID;
-
-    fn new(leader_id: CLID, index: u64) -> Self {
-        Self { leader_id, index }
-    }
 
     fn committed_leader_id(&self) -> &CLID {
         &self.leader_id
@@ -130,10 +106,6 @@ macro_rules! impl_for_pairs {
         /// A term and an index, for clusters with at most one leader per term.
         impl RaftLogId for ($int, u64) {
             type CommittedLeaderId = CommittedLeaderId<$int>;
-
-            fn new(leader_id: CommittedLeaderId<$int>, index: u64) -> Self {
-                (leader_id.term, index)
-            }
 
             fn committed_leader_id(&self) -> &CommittedLeaderId<$int> {
                 CommittedLeaderId::ref_cast(&self.0)
@@ -226,7 +198,7 @@ mod tests {
     fn ids_convert_to_each_other() {
         let id = LogId::new_term_index(1_u64, 3);
         let by_reference = &id;
-        assert_eq!(RaftLogId::to_type::<LogId<_>>(&by_reference), id);
+        assert_eq!(RaftLogId::log_id_parts(&by_reference), (&id.leader_id, id.index));
         assert_eq!(id.log_id_parts(), (&CommittedLeaderId::new(1), 3));
     }
 
@@ -235,8 +207,7 @@ mod tests {
     fn pairs_are_log_ids() {
         let pair = (1_u8, 3);
         assert_eq!(pair.log_id_parts(), (&CommittedLeaderId::new(1), 3));
-        assert_eq!(pair.to_type::<LogId<_>>(), LogId::new_term_index(1_u8, 3));
-        assert_eq!(LogId::new_term_index(-1_i64, 4).to_type::<(i64, u64)>(), (-1, 4));
+        assert_eq!(pair.log_id_parts(), LogId::new_term_index(1_u8, 3).log_id_parts());
         assert_eq!((Some(pair).index(), Some(pair).next_index()), (Some(3), 4));
     }
 

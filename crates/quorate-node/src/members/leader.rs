@@ -268,6 +268,7 @@ impl MembershipChanger {
             return Ok(Err(error));
         }
         let voters = ChangeMembers::ReplaceAllVoters(rule.voters());
+        // The joint membership shows every member which voters leave, before they are gone. Commands for a fleet are checked against it.
         let request = ChangeMembershipRequest::new(voters, false).with_rule(rule.clone()).through_joint();
         let changed = self.local.raft().change_membership_with_payload(request).await;
         if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &changed

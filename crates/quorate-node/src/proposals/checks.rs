@@ -94,7 +94,7 @@ impl Proposals {
         let newest =
             if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
 
-        let configs = newest.get_joint_config();
+        let configs = Vec::from_iter(newest.membership().rules().map(|rule| rule.voters()));
         let leaves = |node: &NodeId| match (configs.first(), configs.last()) {
             (Some(old), Some(new)) => old.contains(node) && !new.contains(node),
             _ => false,

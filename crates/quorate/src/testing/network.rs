@@ -592,7 +592,6 @@ where
     N: NetStreamAppend<C>,
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
-    #[allow(clippy::useless_conversion, reason = "the type differs between the packages")]
     match client.stream_append(input, option()).await {
         Ok(answers) => {
             answers

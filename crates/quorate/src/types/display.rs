@@ -81,36 +81,3 @@ pub(crate) fn comma_separated<T>(
     }
     Ok(())
 }
-
-/// A summary on one line.
-pub trait MessageSummary<M> {
-    /// The value on one line. Long lists are shortened to their first and last item.
-    fn summary(&self) -> String;
-}
-
-impl<T: Display> MessageSummary<T> for T {
-    fn summary(&self) -> String {
-        self.to_string()
-    }
-}
-
-impl<T: MessageSummary<T>> MessageSummary<T> for &[T] {
-    fn summary(&self) -> String {
-        match self {
-            [] => "{}".to_string(),
-            [first, .., last] if self.len() > LIST_ITEMS => {
-                format!("{} ... {}", first.summary(), last.summary())
-            }
-            items => items.iter().map(MessageSummary::summary).collect::<Vec<_>>().join(","),
-        }
-    }
-}
-
-impl<T: MessageSummary<T>> MessageSummary<T> for Option<T> {
-    fn summary(&self) -> String {
-        match self {
-            Some(value) => format!("Some({})", value.summary()),
-            None => "None".to_string(),
-        }
-    }
-}

@@ -125,3 +125,11 @@ async fn a_stopped_node_says_so_to_each_call_of_a_peer() {
         assert_eq!(node.install_full_snapshot(leader, snapshot).await, Err(Fatal::Stopped));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_leader_gives_no_purge_watermark() {
+    let leader = Cluster::new(config()).found([1]).await;
+    assert!(leader.purge_watermark().is_some());
+    soon(leader.shutdown()).await.unwrap();
+    assert!(leader.purge_watermark().is_none());
+}

@@ -146,10 +146,6 @@ impl RaftEntry for Record {
         (&self.by, self.at)
     }
 
-    fn set_log_id(&mut self, log_id: LogId<Reign>) {
-        (self.by, self.at) = (log_id.leader_id, log_id.index);
-    }
-
     fn get_membership(&self) -> Option<Membership<RankedId, Place>> {
         self.cargo.get_membership()
     }

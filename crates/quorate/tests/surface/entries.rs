@@ -36,10 +36,6 @@ impl RaftEntry for Blank {
         self.0.log_id_parts()
     }
 
-    fn set_log_id(&mut self, log_id: LogIdOf<Adv>) {
-        self.0 = log_id;
-    }
-
     fn get_membership(&self) -> Option<MembershipOf<Adv>> {
         None
     }

@@ -5,7 +5,7 @@ use std::io::SeekFrom;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use openraft::async_runtime::{Mutex, WatchReceiver};
+use openraft::async_runtime::Mutex;
 use openraft::errors::{Fatal, RaftError, StorageError};
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::type_config::TypeConfigExt;
@@ -87,12 +87,14 @@ where
         req: InstallSnapshotRequest<C>,
     ) -> Result<InstallSnapshotResponse<C>, RaftError<C, InstallSnapshotError>> {
         tracing::debug!(id = %self.node_id(), %req, "received a snapshot chunk");
+        // This also fails if the node has stopped.
+        let vote = self.with_raft_state(|state| state.vote_ref().clone()).await?;
         let inbox = self.extensions().get::<Inbox<C, SM::SnapshotData>>();
         let mut slot = inbox.slot.lock().await;
         let id = &req.meta.snapshot_id;
         // The last chunk was sent again, because the response was late or lost.
         if req.done && slot.installed.as_ref() == Some(id) {
-            return Ok(InstallSnapshotResponse { vote: self.metrics().borrow_watched().vote.clone() });
+            return Ok(InstallSnapshotResponse { vote });
         }
         if slot.unfinished.as_ref().is_none_or(|unfinished| unfinished.id != *id) {
             if req.offset != 0 {
@@ -122,7 +124,7 @@ where
                 slot.installed = Some(name).filter(|_| response.vote == req.vote);
                 Ok(response.into())
             }
-            None => Ok(InstallSnapshotResponse { vote: self.metrics().borrow_watched().vote.clone() }),
+            None => Ok(InstallSnapshotResponse { vote }),
         }
     }
 }

@@ -140,7 +140,8 @@ impl LegacyMembership {
         if self.configs.is_empty() && nodes.is_empty() {
             return Ok(Membership::default());
         }
-        Membership::new(self.configs, nodes).map_err(|error| error.to_string())
+        Membership::with_rules(self.configs.into_iter().map(quorate::rule::Rule::Majority), nodes)
+            .map_err(|error| error.to_string())
     }
 }
 

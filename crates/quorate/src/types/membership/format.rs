@@ -42,6 +42,11 @@ impl<'de, NID: NodeId, N: Node> Deserialize<'de> for Membership<NID, N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let membership: Self =
             deserializer.deserialize_struct(NAME, FIELDS, MembershipVisitor(PhantomData))?;
+        if membership.rules.len() > membership.configs.iter().filter(|config| config.is_empty()).count() {
+            return Err(D::Error::custom(
+                "the membership has a quorum rule that belongs to no configuration",
+            ));
+        }
         membership.ensure_voters_are_nodes().map_err(D::Error::custom)?;
         Ok(membership)
     }
@@ -118,6 +123,11 @@ mod tests {
             r#"{"configs":[[]],"nodes":{"1":null},"rules":[[{"need":2,"voters":{"1":1},"groups":{}}]]}"#;
         let error = from_str::<Members>(json).unwrap_err().to_string();
         assert!(error.contains("a quorum needs a weight of 2"), "{error}");
+        let surplus =
+            r#"{"configs":[[1]],"nodes":{"1":null},"rules":[[{"need":1,"voters":{"1":1},"groups":{}}]]}"#;
+        assert!(
+            from_str::<Members>(surplus).unwrap_err().to_string().contains("belongs to no configuration")
+        );
         assert!(from_str::<Members>(r#"{"configs":[]}"#).unwrap_err().to_string().contains("nodes"));
     }
 }
