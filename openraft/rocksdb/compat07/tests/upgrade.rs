@@ -12,9 +12,7 @@ use openraft::compat::testing::{StoreBuilder, StoreBuilder07, Suite07};
 use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log_id;
 use openraft::type_config::alias::{EntryOf, SnapshotOf, VoteOf};
@@ -106,7 +104,13 @@ async fn write_old(dir: &Path, entries: &[old::Entry<RocksRequest>]) {
 /// What an old entry must become.
 fn expected<C>(entry: &old::Entry<RocksRequest>) -> C::Entry
 where
-    C: RaftTypeConfig<D = Request, NodeId = u64, Node = EmptyNode, Term = u64>,
+    C: RaftTypeConfig<
+            D = Request,
+            NodeId = u64,
+            Node = EmptyNode,
+            Term = u64,
+            Membership = Membership<u64, EmptyNode>,
+        >,
 {
     let payload = match &entry.payload {
         old::EntryPayload::Blank => C::Payload::blank(),
@@ -132,7 +136,14 @@ macro_rules! open {
 
 async fn compare<C>(dir: &Path, entries: &[old::Entry<RocksRequest>], open: Open<C>)
 where
-    C: RaftTypeConfig<D = Request, R = Response, NodeId = u64, Node = EmptyNode, Term = u64>,
+    C: RaftTypeConfig<
+            D = Request,
+            R = Response,
+            NodeId = u64,
+            Node = EmptyNode,
+            Term = u64,
+            Membership = Membership<u64, EmptyNode>,
+        >,
 {
     let (mut log, mut machine) = open(dir);
     let id = |index: u64| Some(log_id::<C>(entries[index as usize].log_id.term, 0, index));
@@ -394,7 +405,7 @@ impl RaftNetworkV2<Adv> for Alone {
         &mut self,
         _rpc: AppendEntriesRequest<Adv>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Adv>, RPCError<Adv>> {
+    ) -> Result<AppendResult<Adv>, RPCError<Adv>> {
         Err(unreachable().into())
     }
 
