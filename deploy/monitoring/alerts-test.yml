@@ -34,6 +34,24 @@ tests:
               summary: "a:80 does not run (see its log), or its scrape fails, for example without an access token"
       - eval_time: 11m
         alertname: QuorateNodeDown
+  - name: a cluster version that does not rise
+    interval: 1m
+    input_series:
+      - series: 'quorate_cluster_version_newest{instance="a:80", job="quorate"}'
+        values: '6x1460'
+      - series: 'quorate_cluster_version{instance="a:80", job="quorate"}'
+        values: '5x1450 6x10'
+    alert_rule_test:
+      - eval_time: 23h
+        alertname: QuorateClusterVersionBehind
+      - eval_time: 24h5m
+        alertname: QuorateClusterVersionBehind
+        exp_alerts:
+          - exp_labels: {job: "quorate"}
+            exp_annotations:
+              summary: "The cluster version has not risen for a day after an upgrade; `quorate status` says what it waits for"
+      - eval_time: 24h15m
+        alertname: QuorateClusterVersionBehind
   - name: an election that does not end
     interval: 1m
     input_series:

@@ -69,6 +69,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.peer }} does not keep up with the leader"
 
+      # Over all nodes, so that the restart of one node does not begin the day again.
+      - alert: QuorateClusterVersionBehind
+        expr: max by (job) (quorate_cluster_version_newest) > max by (job) (quorate_cluster_version)
+        for: 1d
+        annotations:
+          summary: "The cluster version has not risen for a day after an upgrade; `quorate status` says what it waits for"
+
       - alert: QuorateRefusedConnections
         expr: increase(quorate_refused_connections_total[10m]) > 0
         for: 10m

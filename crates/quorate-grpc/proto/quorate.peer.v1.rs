@@ -24,7 +24,7 @@ pub struct Hello {
     /// Earlier starts on the same data directory: for each, 8 bytes of `incarnation` (big-endian) and 16 of `boot`.
     #[prost(bytes = "bytes", tag = "9")]
     pub earlier_starts: ::prost::bytes::Bytes,
-    /// The sender's release of Quorate, such as "0.1.5". Empty up to 0.1.4.
+    /// The sender's release of Quorate, such as "0.2.0". A sender that names none is refused.
     #[prost(string, tag = "10")]
     pub release: ::prost::alloc::string::String,
 }

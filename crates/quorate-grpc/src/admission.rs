@@ -48,7 +48,7 @@ pub(crate) struct AcceptedConnection {
     /// The newest protocol version of both ends.
     pub(crate) protocol: u32,
     /// See [`Introduction::release`].
-    pub(crate) release: Option<String>,
+    pub(crate) release: String,
     /// Maximum message size that both ends accept, in bytes.
     pub(crate) message_size_max: usize,
     pub(crate) gate: Arc<CloseHandle>,
@@ -115,7 +115,7 @@ impl Admission {
             message_size_max: self.message_size_max,
             is_established: self.roster.is_established(),
             earlier_starts: self.earlier_starts.clone(),
-            release: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
         };
         let mut hello = introduction.write();
         hello.features |= if self.roster.is_restored() { RESTORED } else { 0 };
@@ -136,6 +136,7 @@ impl Admission {
         {
             return Err(HandshakeError::WrongCluster { expected, found });
         }
+        refuse_old_release(&dialer)?;
         self.refuse_own_uid(&dialer.from)?;
         if let (Some(cluster_id), Some(NodeTag { node_id, uid: Some(uid) })) = (dialer.cluster_id, &dialer.to)
             && *node_id == self.identity.node_id
@@ -180,6 +181,7 @@ impl Admission {
             }
             _ => {}
         }
+        refuse_old_release(&listener)?;
         self.refuse_own_uid(&listener.from)?;
         if let Some(expected) = expected {
             let found = NodeTag { node_id: listener.from.node_id.clone(), uid: Some(listener.from.uid) };
@@ -501,6 +503,16 @@ pub(crate) fn refuse_wrong_certificate(
     Err(HandshakeError::WrongCertificate { expected, found: names.join(", ") })
 }
 
+/// Refuses a node that names no release. Such a node cannot read all that this release sends and stores.
+///
+/// The clusters are compared first, so that an old member of a cluster that was restored still learns that it is left behind.
+fn refuse_old_release(other: &Introduction) -> Result<(), HandshakeError> {
+    if other.release.is_empty() {
+        return Err(HandshakeError::OldRelease { node_id: other.from.node_id.clone() });
+    }
+    Ok(())
+}
+
 fn refuse_mismatch(expected: &NodeTag, found: NodeTag) -> Result<(), HandshakeError> {
     let same_uid = expected.uid.is_none() || expected.uid == found.uid;
     if expected.node_id == found.node_id && same_uid {
@@ -549,8 +561,8 @@ pub(crate) struct Introduction {
     pub(crate) is_established: bool,
     /// See [`Roster::own_starts`].
     pub(crate) earlier_starts: Vec<NodeStart>,
-    /// The sender's release of Quorate, which is safe to log. Releases up to 0.1.4 name none.
-    pub(crate) release: Option<String>,
+    /// The sender's release of Quorate, which is safe to log. Empty if it names none.
+    pub(crate) release: String,
 }
 
 /// The bit of an established start among the features in a Hello.
@@ -584,7 +596,7 @@ impl Introduction {
             purpose: if self.purpose == ConnectionPurpose::Raft { 1 } else { 0 },
             message_size_max: u64::try_from(self.message_size_max).unwrap_or(u64::MAX),
             earlier_starts: self.earlier_starts.iter().flat_map(start_to_wire).collect(),
-            release: self.release.unwrap_or_default(),
+            release: self.release,
         }
     }
 
@@ -616,18 +628,18 @@ impl Introduction {
             message_size_max: usize::try_from(hello.message_size_max).unwrap_or(usize::MAX),
             is_established: hello.features & ESTABLISHED != 0,
             earlier_starts: starts_from_wire(hello.earlier_starts).collect(),
-            release: release_from_wire(hello.release),
+            release: release_from_wire(hello.release)?,
         })
     }
 }
 
-/// Keeps only a short text with the characters of a semantic version, so that a peer cannot forge or flood log lines.
-///
-/// Any other text counts as no release. It does not fail the handshake, because the protocol versions decide about compatibility.
-fn release_from_wire(release: String) -> Option<String> {
+/// Accepts only a short text with the characters of a semantic version, so that a peer cannot forge or flood log lines.
+fn release_from_wire(release: String) -> Result<String, HandshakeError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".+-".contains(&byte);
-    let is_valid = (1..=RELEASE_LEN_MAX).contains(&release.len()) && release.bytes().all(is_allowed);
-    is_valid.then_some(release)
+    if release.len() > RELEASE_LEN_MAX || !release.bytes().all(is_allowed) {
+        return Err(HandshakeError::Malformed { what: "a release that is no version number".into() });
+    }
+    Ok(release)
 }
 
 fn start_to_wire(start: &NodeStart) -> impl Iterator<Item = u8> {

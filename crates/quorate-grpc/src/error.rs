@@ -215,10 +215,19 @@ pub enum HandshakeError {
         /// The cluster of the other node.
         found: u128,
     },
+    /// The node names no release in its handshake, so its release is too old to share a cluster with this one.
+    #[error(
+        "node {node_id} runs a release of Quorate before 0.1.5, which cannot share a cluster with this release; upgrade all \
+         members to 0.1.5 first, or stop all of them and start them with this release"
+    )]
+    OldRelease {
+        /// The node with the old release.
+        node_id: String,
+    },
 }
 
 /// Number of kinds of [`HandshakeError`], each counted separately.
-pub(crate) const HANDSHAKE_CODES: usize = 19;
+pub(crate) const HANDSHAKE_CODES: usize = 20;
 
 impl HandshakeError {
     /// Number of this reason on the wire. Numbers are never reused.
@@ -242,6 +251,7 @@ impl HandshakeError {
             Self::Untrusted { .. } => 16,
             Self::WrongCertificate { .. } => 17,
             Self::NotNoted { .. } => 18,
+            Self::OldRelease { .. } => 19,
             Self::Other { code, .. } => *code,
         }
     }
@@ -272,6 +282,7 @@ pub(crate) fn name_of(code: u32) -> &'static str {
         16 => "untrusted",
         17 => "wrong_certificate",
         18 => "not_noted",
+        19 => "old_release",
         _ => "other",
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::admission::{AcceptedConnection, Admission, ConnectionPurpose, Introduction, RequestKind};
 use crate::error::{DialFailure, HandshakeError, TransportError, VersionRange};
-use crate::handshake::{Follows, accept, dial};
+use crate::handshake::{Follows, accept, dial, read_frame, write_frame};
 use crate::identity::{Identity, NodeStart, NodeTag, PeerIdentity};
 use crate::io::{Certificate, Connection, Duplex, Guarded};
 use crate::options::PROTOCOL;
@@ -480,7 +480,7 @@ fn hello(id: u64, cluster: Option<u128>) -> wire::Hello {
         message_size_max: 1024,
         is_established: false,
         earlier_starts: Vec::new(),
-        release: None,
+        release: "0.1.5".into(),
     };
     introduction.write()
 }
@@ -491,24 +491,75 @@ async fn both_ends_learn_the_release_of_the_other() {
     let listener = Node::new(2).admission();
     let (dialing, listening) = meet(&dialer, Some(&tag(2)), &listener).await;
     for (session, _connection) in [let_in(dialing), let_in(listening)] {
-        assert_eq!(session.release.as_deref(), Some(env!("CARGO_PKG_VERSION")));
+        assert_eq!(session.release, env!("CARGO_PKG_VERSION"));
     }
 }
 
 #[tokio::test]
-async fn a_release_that_is_missing_or_unfit_for_a_log_is_ignored() {
-    let accepted_as = async |release: &str| {
+async fn a_release_that_is_unfit_for_a_log_is_refused() {
+    let judge = async |release: &str| {
         let hello = wire::Hello { release: release.to_owned(), ..hello(1, Some(CLUSTER)) };
         let listener = Node::new(2).admission();
-        let session = listener.judge_dialer(hello, &mut guarded(tokio::io::empty())).await.unwrap();
-        session.release.clone()
+        listener.judge_dialer(hello, &mut guarded(tokio::io::empty())).await
     };
     for release in ["0.1.5", "1.0.0-rc.1+04614506", &"1".repeat(64)] {
-        assert_eq!(accepted_as(release).await.as_deref(), Some(release));
+        assert_eq!(judge(release).await.unwrap().release, release);
     }
-    for release in ["", "0.1.5\nERROR", "0.1.5 is down", "\u{1b}[2J", "0.1.\u{202e}5", &"1".repeat(65)] {
-        assert_eq!(accepted_as(release).await, None, "{release:?}");
+    for release in ["0.1.5\nERROR", "0.1.5 is down", "\u{1b}[2J", "0.1.\u{202e}5", &"1".repeat(65)] {
+        assert!(matches!(judge(release).await, Err(HandshakeError::Malformed { .. })), "{release:?}");
     }
+}
+
+/// The Hello of node 1, if it names no release.
+fn old_hello(cluster: u128) -> wire::Hello {
+    wire::Hello { release: String::new(), ..hello(1, Some(cluster)) }
+}
+
+#[tokio::test]
+async fn a_dialer_with_an_old_release_is_refused_and_not_joined() {
+    let fresh = Node { cluster: None, ..Node::new(2) }.admission();
+    let mut hello = old_hello(CLUSTER);
+    hello.to = fresh.hello(Some(&tag(2)), ConnectionPurpose::Raft).to;
+    let (mut old, new) = tokio::io::duplex(4096);
+    let dialing = async move {
+        write_frame(&mut old, &hello).await.unwrap();
+        read_frame::<wire::HelloReply>(&mut old).await.unwrap()
+    };
+    let mut connection = guarded(new);
+    let (reply, accepted) = tokio::join!(dialing, accept(&mut connection, &fresh));
+
+    assert!(
+        matches!(accepted, Err(DialFailure::Ours(HandshakeError::OldRelease { node_id })) if node_id == "1")
+    );
+    // The old node does not know the code, and shows this text.
+    assert!(reply.refusal.unwrap().message.contains("upgrade all members to 0.1.5 first"));
+    assert_eq!(fresh.roster().cluster_id(), None);
+}
+
+#[tokio::test]
+async fn a_listener_with_an_old_release_is_refused() {
+    let (mut old, new) = tokio::io::duplex(4096);
+    let listening = async move {
+        read_frame::<wire::Hello>(&mut old).await.unwrap();
+        let welcome = wire::HelloReply { hello: Some(old_hello(CLUSTER)), refusal: None, shortcut: false };
+        write_frame(&mut old, &welcome).await.unwrap();
+        read_frame::<wire::HelloReply>(&mut old).await.unwrap()
+    };
+    let (mut connection, dialer, expected) = (guarded(new), Node::new(2).admission(), tag(1));
+    let dialing = dial(&mut connection, &dialer, Some(&expected), ConnectionPurpose::Raft, Follows::Http2);
+    let (reply, dialed) = tokio::join!(listening, dialing);
+
+    assert!(
+        matches!(dialed, Err(DialFailure::Ours(HandshakeError::OldRelease { node_id })) if node_id == "1")
+    );
+    assert!(reply.refusal.unwrap().message.contains("upgrade all members to 0.1.5 first"));
+}
+
+#[tokio::test]
+async fn an_old_release_learns_that_it_has_reached_another_cluster() {
+    let listener = Node::new(2).admission();
+    let judged = listener.judge_dialer(old_hello(OTHER_CLUSTER), &mut guarded(tokio::io::empty())).await;
+    assert!(matches!(judged, Err(HandshakeError::WrongCluster { .. })));
 }
 
 #[test]

@@ -127,6 +127,14 @@ impl Peer {
         &self.address
     }
 
+    /// Why the handshake has failed in the last dial, unless the peer was connected since.
+    pub(crate) fn refusal(&self) -> Option<HandshakeError> {
+        match &self.health.lock().alone {
+            Some((_, TransportError::Handshake(refusal))) => Some(refusal.clone()),
+            _ => None,
+        }
+    }
+
     /// Runs a request within `ttl`, which includes the time to connect.
     pub(crate) async fn request<T, F>(
         self: &Arc<Self>,
@@ -297,7 +305,7 @@ impl Peer {
         match result {
             Ok(link) => {
                 self.seen_alive();
-                let release = link.session.release.as_deref().unwrap_or("0.1.4 or older");
+                let release = &link.session.release;
                 self.change(Reachability::Up, &format_args!("it runs Quorate {release}"));
             }
             Err(error) => {

@@ -254,6 +254,8 @@ pub struct Hello {
     pub carries_raft: bool,
     /// Maximum message size that it accepts, in bytes.
     pub message_size_max: usize,
+    /// Its release of Quorate. A node that names none is refused.
+    pub release: String,
 }
 
 impl From<Introduction> for Hello {
@@ -265,6 +267,7 @@ impl From<Introduction> for Hello {
             to: read.to,
             carries_raft: read.purpose == ConnectionPurpose::Raft,
             message_size_max: read.message_size_max,
+            release: read.release,
         }
     }
 }
@@ -280,7 +283,7 @@ impl From<Hello> for Introduction {
             message_size_max: hello.message_size_max,
             is_established: false,
             earlier_starts: Vec::new(),
-            release: None,
+            release: hello.release,
         }
     }
 }
@@ -518,6 +521,7 @@ mod tests {
             from,
             to: Some(NodeTag { node_id: "2".into(), uid: Some(uid(2)) }),
             carries_raft: true,
+            release: "0.2.0".into(),
             message_size_max: 4096,
         };
         let frame = write_hello(hello.clone()).unwrap();

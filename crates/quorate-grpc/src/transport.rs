@@ -12,7 +12,7 @@ use quorate::rt::nonpoison::Mutex;
 use tokio::time::timeout;
 
 use crate::admission::{Admission, ConnectionPurpose};
-use crate::error::{CallError, TransportError};
+use crate::error::{CallError, HandshakeError, TransportError};
 use crate::identity::{Identity, NodeTag, PeerAddress};
 use crate::inner::TransportInner;
 use crate::io::{Certificate, Connector, TcpConnector};
@@ -186,6 +186,12 @@ impl Transport {
     /// Whether a connection with the member with this data directory is open, in either direction. `None`: with any member.
     pub fn is_connected(&self, uid: Option<u128>) -> bool {
         self.inner.admission.connection(uid).is_some()
+    }
+
+    /// The peers with which the handshake has failed in this node's last dial, and that were not connected since, with the reasons.
+    pub fn refused_peers(&self) -> Vec<(NodeTag, HandshakeError)> {
+        let peers: Vec<_> = self.peers.lock().values().cloned().collect();
+        peers.iter().filter_map(|peer| Some((peer.tag().clone(), peer.refusal()?))).collect()
     }
 
     /// Waits until no connection with the member with this data directory is open, in either direction.

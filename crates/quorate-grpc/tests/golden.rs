@@ -162,6 +162,7 @@ fn hello() -> Hello {
         to: Some(*tag(2)),
         carries_raft: true,
         message_size_max: 1 << 20,
+        release: String::new(),
     }
 }
 

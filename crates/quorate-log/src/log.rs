@@ -328,8 +328,8 @@ impl<D: Directory> Log<D> {
     /// Lets new segments overwrite the files of purged ones, so that each byte is written once. Without this, each file is filled
     /// with zeroes first. Call it after each opening. Can be set only once; returns whether this call set it.
     ///
-    /// **Release 0.1.3 refuses such segments**, with [`LogError::UnknownFeatures`]. So reuse begins only when `is_allowed` returns
-    /// true; the writer asks at each step. Pass `|| true` if you will not go back to that release.
+    /// **A release without this method refuses such segments**, with [`LogError::UnknownFeatures`]. So reuse begins only when `is_allowed` returns
+    /// true; the writer asks at each step. Pass `|| true` if you will not go back to such a release.
     ///
     /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and each is
     /// removed after a minute. See also [`Log::release_reusable_files`].

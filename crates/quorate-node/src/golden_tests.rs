@@ -27,6 +27,8 @@ use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
     ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode,
 };
+use crate::state::application::serde_snapshot::in_memory;
+use crate::state::application::state_machine::Snapshot;
 use crate::state::records::header::{FrozenState, read_header};
 use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_metadata::{decode_row, encode_row};
@@ -37,6 +39,15 @@ use crate::state::records::settings::{ClusterCommand, ClusterSettings};
 /// The folder of the golden files of a version, such as `identity-1`.
 pub(crate) fn folder(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(version)
+}
+
+/// A snapshot that ends with `state`, with that state in the layout of cluster version 3. The older golden files have this layout.
+pub(crate) fn with_headless_state<S: Snapshot>(snapshot: &[u8], state: &S) -> Vec<u8> {
+    let mut by_name = Vec::new();
+    S::write_snapshot_streamed(state.freeze(), &mut by_name, &in_memory).unwrap();
+    let mut bytes = snapshot.strip_suffix(by_name.as_slice()).unwrap().to_vec();
+    S::write_snapshot(state.freeze(), &mut bytes).unwrap();
+    bytes
 }
 
 /// A value: its name, its bytes as encoded today, and a check that other bytes decode to the same value.
@@ -324,7 +335,7 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
     assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
     assert_eq!(decode_row(&row).unwrap().1, position);
-    let command = LogCommand::for_cluster::<u64>(&300, false, ClusterVersion::V4, usize::MAX).unwrap();
+    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX).unwrap();
     let reply = ApplyReply::of(&Ok::<_, ()>(Duration::from_secs(1)), command.format, Format::Postcard);
     let written = [
         ("command", encode(&command).unwrap().to_vec()),
@@ -342,20 +353,22 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let response = decode::<ApplyReply>(&stored["reply"]).unwrap().into_result().unwrap();
     assert_eq!(response.decode(command.format), Ok(Ok::<_, ()>(Duration::from_secs(1))));
     let newer = ClusterCommand::of(&raise(ClusterVersion(99))).unwrap().unwrap_err();
-    assert!(newer.contains("cluster version 99, this program reads up to 5"), "{newer}");
+    assert!(newer.contains("cluster version 99, this program reads up to 6"), "{newer}");
 }
 
 #[test]
-fn cluster_version_5_is_written_and_read_as_its_golden_files() {
-    let mut position = AppliedPosition::<NodeConfig>::default().with_extras(used_extras());
-    position.extras.version = ClusterVersion::V5;
-    let mut snapshot = Vec::new();
-    FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut snapshot).unwrap();
-    let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
-    assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
-    assert_eq!(decode_row(&row).unwrap().1, position);
-    let written = [("snapshot".to_owned(), snapshot), ("row".to_owned(), row)];
-    golden::check(&folder("cluster-5"), &written.into()).unwrap();
+fn later_cluster_versions_are_written_and_read_as_their_golden_files() {
+    for version in [ClusterVersion::V5, ClusterVersion::V6] {
+        let mut position = AppliedPosition::<NodeConfig>::default().with_extras(used_extras());
+        position.extras.version = version;
+        let mut snapshot = Vec::new();
+        FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut snapshot).unwrap();
+        let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
+        assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
+        assert_eq!(decode_row(&row).unwrap().1, position);
+        let written = [("snapshot".to_owned(), snapshot), ("row".to_owned(), row)];
+        golden::check(&folder(&format!("cluster-{}", version.0)), &written.into()).unwrap();
+    }
 }
 
 #[test]

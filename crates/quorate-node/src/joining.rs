@@ -37,7 +37,7 @@ use crate::cluster::roster::{adopt, stop_reason};
 use crate::cluster::{calls, seeds, type_exchange};
 use crate::leadership::Leadership;
 use crate::members::MembershipChanger;
-use crate::state::application::cluster_version::{ClusterVersion, unsupported};
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::storage::identity::is_same_machine;
 use crate::storage::join_file;
 use crate::util::backoff::Backoff;
@@ -96,7 +96,11 @@ impl Joining {
         seed_addrs: Vec<String>,
     ) -> Self {
         Self {
-            first_version: if options.begins_as_upgraded { ClusterVersion::V3 } else { peers.own_version },
+            first_version: if options.holds_cluster_version {
+                ClusterVersion::BASELINE
+            } else {
+                ClusterVersion::NEWEST
+            },
             local,
             leadership,
             peers,
@@ -248,11 +252,6 @@ impl Joining {
                 Ok(true) => {
                     tracing::info!("this node was added as a learner, and stays one until it is promoted")
                 }
-                Err(PeerCallError::Unsupported(_)) => tracing::warn!(
-                    %addr,
-                    "a member with release 0.1.4 cannot tell whether this node was added as a learner; \
-                     if this node stays a learner and should vote, promote it"
-                ),
                 Err(failure) => return Ok(Err(failure)),
             }
         }
@@ -274,10 +273,6 @@ impl Joining {
     /// The error if the connection or the request was refused, and waiting does not help.
     fn final_refusal(&self, addr: &str, failure: &PeerCallError, waited: Duration) -> Option<JoinError> {
         let addr = addr.to_owned();
-        if let PeerCallError::Unsupported(_) = failure {
-            let cause = unsupported(format_args!("the node at {addr}"));
-            return Some(JoinError::Refused(MembershipError::Invalid { cause }));
-        }
         let PeerCallError::Refused(refusal, _) = failure else { return None };
         match HandshakeError::clone(refusal) {
             HandshakeError::SelfConnection { .. } => {
@@ -291,6 +286,9 @@ impl Joining {
             }
             refusal @ (HandshakeError::WrongProtocol { .. } | HandshakeError::VersionSkew { .. }) => {
                 Some(JoinError::Unreachable { addr, waited, cause: refusal.to_string() })
+            }
+            refusal @ HandshakeError::OldRelease { .. } => {
+                Some(JoinError::Refused(MembershipError::Invalid { cause: refusal.to_string() }))
             }
             refusal => stop_reason(self.local.id(), &refusal).map(JoinError::Stopped),
         }

@@ -43,6 +43,7 @@ use crate::leadership::eligibility::Eligibility;
 use crate::leadership::links::Links;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::members::MembershipChanger;
+use crate::members::version::VersionRaiser;
 use crate::network::certificates::Certificates;
 use crate::proposals::Proposals;
 use crate::proposals::timers::Timers;
@@ -90,6 +91,7 @@ pub(crate) struct MainGroup {
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) timers: Timers,
     pub(crate) members: Arc<MembershipChanger>,
+    pub(crate) version: VersionRaiser,
     pub(crate) joining: Arc<Joining>,
     pub(crate) backups: Arc<BackupTaker>,
     pub(crate) space: Arc<Space>,
@@ -126,7 +128,7 @@ impl MainGroup {
 
         // The other nodes, and which of them leads.
         let election_max = local.timeouts().election_max;
-        let peers = Arc::new(Peers::new(transport, election_max, options.imitates_unsupported));
+        let peers = Arc::new(Peers::new(transport, election_max));
         let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), options.limits.learner_lag));
         let foreign_nodes =
             Arc::new(ForeignNodes::new(local.clone(), peers.clone(), reports, seed_addrs.clone()));
@@ -230,6 +232,8 @@ impl MainGroup {
             watermarks.clone(),
             repair,
         ));
+        let version =
+            VersionRaiser::new(local.clone(), peers.clone(), members.clone(), options.holds_cluster_version);
         let timers = Timers::new(local.clone(), leadership.clone(), time.clone(), proposals.clone());
 
         Arc::new(Self {
@@ -245,6 +249,7 @@ impl MainGroup {
             proposals,
             timers,
             members,
+            version,
             joining,
             backups,
             space,
@@ -324,6 +329,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.links.keep_leader_linked().await });
         self.spawn(|group| async move { group.links.keep_asking_for_space().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
+        self.spawn(|group| async move { group.version.keep_raising().await });
         self.spawn(|group| async move { group.watermarks.keep_current().await });
         self.spawn(|group| async move { group.joining.greet_members().await });
         self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });

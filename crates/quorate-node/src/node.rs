@@ -50,7 +50,7 @@ use crate::state::application::state_machine::StateMachine;
 use crate::state::application::store::StoreOpener;
 use crate::state::checks::command_types::ProgramCommands;
 use crate::state::checks::divergences::MAIN;
-use crate::state::records::idempotency::RequestDigests;
+use crate::state::records::idempotency::request_digest;
 use crate::state::records::replicated_metadata::ReplicatedMetadata;
 use crate::state::replicated::backing::StoreFactory;
 use crate::storage::backup_file::{Backup, BackupError, BackupInfo};
@@ -186,8 +186,8 @@ impl<S: StateMachine> Node<S> {
     /// [cluster time](crate::Time), also in snapshots and backups. **After that, a copy may be applied again.** It keeps up to 200,000
     /// keys, and 64 MiB of keys and responses. [`propose_for_client`](Self::propose_for_client) is faster, and has no such limit.
     ///
-    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a `HashSet`. From
-    /// cluster version 5 on, a retry is also recognized after an upgrade that adds a field with a default, or reorders fields. If your own
+    /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a `HashSet`.
+    /// A retry is also recognized after an upgrade that adds a field with a default, or reorders fields. If your own
     /// serde code writes a hash table as a list, a retry can be rejected as reused: prefer a `BTreeSet`. It was applied once then.
     ///
     /// # Errors
@@ -216,16 +216,15 @@ impl<S: StateMachine> Node<S> {
         key: IdempotencyKey,
         commands: Vec<S::Command>,
     ) -> Result<Vec<Result<S::Response, ProposeError>>, ProposeError> {
-        let digests = RequestDigests::of::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
-        let mut within = self.request_timeout();
+        let digest = request_digest::<S>(&commands).map_err(|cause| NotAccepted::Invalid { cause })?;
+        let within = self.request_timeout();
         let mut encoded = Vec::with_capacity(commands.len());
         for command in commands {
-            encoded.push(self.encode(command, key.envelope_bytes(), &mut within).await?);
+            encoded.push(self.encode(command, key.envelope_bytes())?);
         }
 
-        let digest = digests.for_cluster(self.inner.local.state().version.get());
         let results = self.inner.propose_with_key(key, digest, encoded, within).await;
-        let results = results.map_err(|error| self.explained(error))?;
+        let results = results.map_err(Self::explained)?;
         Ok(results.into_iter().map(|result| self.decode(result.map(EncodedResponse::keyed))).collect())
     }
 
@@ -256,10 +255,10 @@ impl<S: StateMachine> Node<S> {
         &self,
         commands: Vec<(Option<RequestId>, S::Command)>,
     ) -> Vec<Result<S::Response, ProposeError>> {
-        let mut within = self.request_timeout();
+        let within = self.request_timeout();
         let mut encoded = Vec::with_capacity(commands.len());
         for (id, command) in commands {
-            encoded.push((id, self.encode(command, 0, &mut within).await));
+            encoded.push((id, self.encode(command, 0)));
         }
 
         let results = self.inner.propose_many(encoded, within).await;
@@ -270,9 +269,9 @@ impl<S: StateMachine> Node<S> {
         &self,
         command: S::Command,
         id: Option<RequestId>,
-        mut within: Duration,
+        within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = self.encode(command, 0, &mut within).await?;
+        let encoded = self.encode(command, 0)?;
         let result = self.inner.propose(encoded, id, within).await;
         self.decode(result)
     }
@@ -337,8 +336,8 @@ impl<S: StateMachine> Node<S> {
         leader: &Leader,
         command: S::Command,
     ) -> Result<S::Response, ProposeError> {
-        let mut within = self.request_timeout();
-        let encoded = self.encode(command, 0, &mut within).await?;
+        let within = self.request_timeout();
+        let encoded = self.encode(command, 0)?;
         let result = self.inner.propose_as(leader, encoded, within).await;
         self.decode(result)
     }
@@ -706,8 +705,10 @@ impl<S: StateMachine> Node<S> {
         self.inner.local.state().cluster_version().0
     }
 
-    /// Raises the cluster version (`docs/how-to/upgrade.md#the-cluster-version`) to the newest one of this release. No member can go
-    /// back to an earlier release afterwards.
+    /// Raises the cluster version (`docs/how-to/upgrade.md#the-cluster-version`) to the newest one of this release now, also if a
+    /// member [holds it](Builder::hold_cluster_version). No member can go back to an earlier release afterwards.
+    ///
+    /// Without this call, the version rises an hour after all members read it. [`survey`](Self::survey) tells when.
     ///
     /// # Errors
     ///

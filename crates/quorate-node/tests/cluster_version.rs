@@ -1,138 +1,230 @@
-//! The cluster version, and members of unsupported releases. Nodes only imitate older releases here; `cargo xtask upgrade` runs a real one.
+//! The cluster version, and members of releases that are too old.
+//!
+//! A cluster that is bootstrapped with a hold has the version of an upgraded one. `cargo xtask upgrade` runs the previous release itself.
 
 use std::time::Duration;
 
-use quorate_host::fs;
-use quorate_node::fleet::Placement;
+use futures_util::StreamExt as _;
+use quorate_grpc::testing::{Hello, HelloReply, write_hello_reply};
+use quorate_grpc::{PeerIdentity, VersionRange};
+use quorate_host::Host;
+use quorate_node::monitoring::{AlarmKind, PendingRaise};
 use quorate_node::recovery::{recover, restore};
-use quorate_node::testing::World;
-use quorate_node::{AlarmKind, Builder, Node, NodeId};
+use quorate_node::testing::{ClusterKind, Program, TestCluster};
+use quorate_node::{Builder, Node, NodeId, StateMachine};
+use tokio::io::AsyncWriteExt as _;
 
-use crate::common::{Place, Words, fleet, refused, until, within, words, world};
+use crate::common::engine::Engine;
+use crate::common::timers::FiledTimers;
+use crate::common::{Place, Words, refused, until, world};
 
-type Release = fn(Builder) -> Builder;
-const CURRENT: Release = std::convert::identity;
-const UNSUPPORTED: Release = Builder::imitate_unsupported_release;
+const MINUTE: Duration = Duration::from_secs(60);
+/// Heartbeats take most of the CPU time of an idle hour.
+const HEARTBEAT: Duration = Duration::from_secs(12);
+/// Covers a restart at that heartbeat, and the pause between two surveys of the leader.
+const TOLERANCE: Duration = Duration::from_secs(300);
 
 #[track_caller]
 pub(crate) fn assert_says(error: impl ToString, text: &str) {
     assert!(error.to_string().contains(text), "{}", error.to_string());
 }
 
-async fn restart_as(place: &Place, nodes: &mut [Node<Words>], id: NodeId, release: Release) {
-    let node = &mut nodes[id as usize - 1];
-    node.shutdown().await;
-    *node = place.start(release(place.builder(id))).await;
+/// A cluster at version 5, whose members have just started without a hold.
+fn upgraded<S: StateMachine, K: ClusterKind>(
+    size: u64,
+    program: impl Fn() -> Program<S, K>,
+) -> TestCluster<S, K> {
+    let program = || program().heartbeat(HEARTBEAT);
+    let cluster = TestCluster::start(1, size, program().options(|_, builder| builder.hold_cluster_version()));
+    let mut cluster = cluster.deploy(program());
+    for id in cluster.ids() {
+        restart(&mut cluster, id);
+    }
+    cluster
 }
 
-fn has_alarm(node: &Node<Words>) -> bool {
-    let mut alarms = node.status().alarms.into_iter();
-    alarms.any(|alarm| {
-        alarm.kind == AlarmKind::MixedVersions && alarm.text.contains("node 3 runs Quorate 0.1.3")
-    })
+fn restart<S: StateMachine, K: ClusterKind>(cluster: &mut TestCluster<S, K>, id: NodeId) {
+    cluster.shutdown(id);
+    cluster.restart(id);
+}
+
+fn words() -> Program<Words> {
+    Program::new(Words::default).heartbeat(HEARTBEAT)
+}
+
+fn pending(cluster: &mut TestCluster<Words>, id: NodeId) -> Option<PendingRaise> {
+    cluster.run(id, async |node| node.survey().await.1.cluster_version.unwrap().raise)
+}
+
+/// Checks that the version of member `id` rises in the minutes around `due`, from now.
+#[track_caller]
+fn assert_rises<S: StateMachine, K: ClusterKind>(
+    cluster: &mut TestCluster<S, K>,
+    id: NodeId,
+    due: Duration,
+    version: fn(&K::Handle<S>) -> u32,
+) {
+    cluster.pass(due - TOLERANCE);
+    assert_eq!(cluster.run(id, async |node| version(node)), 5);
+    cluster.pass(2 * TOLERANCE);
+    assert_eq!(cluster.run(id, async |node| version(node)), 6);
+}
+
+/// The version rises after an hour, and a restart keeps it.
+fn check_raise<S: StateMachine, K: ClusterKind>(
+    program: impl Fn() -> Program<S, K>,
+    version: fn(&K::Handle<S>) -> u32,
+) {
+    let mut cluster = upgraded(2, program);
+    assert_rises(&mut cluster, 2, 60 * MINUTE, version);
+    restart(&mut cluster, 2);
+    cluster.pass(TOLERANCE);
+    assert_eq!(cluster.run(2, async |node| version(node)), 6);
+}
+
+#[test]
+fn the_version_of_one_group_rises_after_an_hour() {
+    check_raise(words, Node::cluster_version);
+}
+
+#[test]
+fn the_version_of_one_group_on_disk_rises_after_an_hour() {
+    check_raise(|| Program::on_disk(FiledTimers::open), Node::cluster_version);
+}
+
+#[test]
+fn the_version_of_a_fleet_rises_after_an_hour() {
+    check_raise(|| Program::fleet([1], |_| Words::default()), |fleet| fleet.node().cluster_version());
+}
+
+#[test]
+fn the_version_of_a_fleet_on_disk_rises_after_an_hour() {
+    check_raise(|| Program::fleet_on_disk([1], Engine::open), |fleet| fleet.node().cluster_version());
+}
+
+#[test]
+fn a_restart_begins_the_hour_again_and_a_change_of_the_leader_does_not() {
+    let mut cluster = upgraded(3, words);
+    cluster.pass(40 * MINUTE);
+    let follower = cluster.leader() % 3 + 1;
+    restart(&mut cluster, follower);
+
+    cluster.pass(30 * MINUTE);
+    let next = cluster.leader() % 3 + 1;
+    cluster.run(next, async |node| node.transfer_leader(next).await).unwrap();
+    let raise = pending(&mut cluster, next % 3 + 1);
+    assert!(matches!(raise, Some(PendingRaise::Time { seconds: 1500..=1800 })), "{raise:?}");
+    assert_rises(&mut cluster, 1, 30 * MINUTE, Node::cluster_version);
+    assert_eq!(pending(&mut cluster, 1), None);
+}
+
+#[test]
+fn the_raise_waits_for_a_member_that_is_down_and_for_an_hour_after_its_removal() {
+    let mut cluster = upgraded(3, words);
+    cluster.kill(3);
+    cluster.pass(65 * MINUTE);
+    assert_eq!(pending(&mut cluster, 1), Some(PendingRaise::Response { node: 3 }));
+
+    cluster.run(1, async |node| node.remove(3).await).unwrap();
+    assert_rises(&mut cluster, 1, 60 * MINUTE, Node::cluster_version);
+}
+
+#[test]
+fn one_member_holds_the_version_until_an_operator_raises_it() {
+    let cluster = upgraded(2, words);
+    let mut cluster = cluster.deploy(words().options(|_, builder| builder.hold_cluster_version()));
+    let follower = cluster.leader() % 2 + 1;
+    restart(&mut cluster, follower);
+    cluster.pass(65 * MINUTE);
+    assert_eq!(pending(&mut cluster, 1), Some(PendingRaise::Operator { node: follower }));
+
+    cluster.run(follower, async |node| node.raise_cluster_version().await).unwrap();
+    cluster.pass(TOLERANCE);
+    assert_eq!(cluster.run(follower, async |node| node.cluster_version()), 6);
 }
 
 #[tokio::test(crate = "world")]
-async fn a_raise_needs_every_member() {
+async fn a_raise_needs_every_member_also_a_learner() {
     let place = Place::new();
-    let nodes = place.cluster_of(2, Builder::begin_as_upgraded).await;
+    let nodes = place.cluster_of(2, Builder::hold_cluster_version).await;
     let third = place.start(place.builder(3).join_as_learner(place.addr(1)).log_only()).await;
     third.shutdown().await;
     assert_says(nodes[1].raise_cluster_version().await.unwrap_err(), "node 3 does not report");
 
-    let third = place.start(place.builder(3).imitate_unsupported_release()).await;
-    World::pass(Duration::from_secs(2)).await;
-    for node in &nodes {
-        assert_says(node.raise_cluster_version().await.unwrap_err(), "node 3 runs Quorate 0.1.3");
-        assert_eq!(node.cluster_version(), 3);
-    }
-    third.shutdown().await;
-
     let third = place.restart(3).await;
-    World::pass(Duration::from_secs(2)).await;
+    until(|| third.status().leader.is_some()).await;
     nodes[1].raise_cluster_version().await.unwrap();
-    until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 5)).await;
-    assert_says(third.prometheus(), "quorate_cluster_version 5");
+    until(|| nodes.iter().chain([&third]).all(|node| node.cluster_version() == 6)).await;
+    assert_says(third.prometheus(), "quorate_cluster_version 6");
     third.shutdown().await;
     nodes[1].raise_cluster_version().await.expect("a repetition asks no member");
 }
 
 #[tokio::test(crate = "world")]
-async fn the_version_survives_a_restore_and_a_recovery() {
-    let place = Place::new();
-    let node = place.cluster_of(1, Builder::begin_as_upgraded).await.remove(0);
-    node.raise_cluster_version().await.unwrap();
-    node.backup_to(place.path("backup")).await.unwrap();
-    node.shutdown().await;
-    recover(place.dir(1), &[], 0, Words::default()).unwrap();
-    restore(place.path("backup"), place.dir(2), 2, Words::default()).unwrap();
-    for id in [1, 2] {
-        assert_eq!(place.restart(id).await.cluster_version(), 5);
-    }
-}
-
-#[tokio::test(crate = "world")]
-async fn an_unsupported_release_neither_joins_nor_is_joined() {
-    for (first, second, text) in
-        [(CURRENT, UNSUPPORTED, "node 2 runs Quorate 0.1.3"), (UNSUPPORTED, CURRENT, "runs Quorate 0.1.3")]
-    {
+async fn a_restore_and_a_recovery_keep_the_version() {
+    for version in [5, 6] {
         let place = Place::new();
-        let node = place.start(first(place.builder(1)).begin_as_upgraded().bootstrap()).await;
-        let error = refused(second(place.builder(2)).join(place.addr(1))).await;
-        assert_says(&error, text);
-        assert_says(&error, "to 0.1.4 first");
-        assert_eq!(node.members().members.len(), 1);
+        let node = place.cluster_of(1, Builder::hold_cluster_version).await.remove(0);
+        if version == 6 {
+            node.raise_cluster_version().await.unwrap();
+        }
+        node.backup_to(place.path("backup")).await.unwrap();
+        node.shutdown().await;
+        recover(place.dir(1), &[], 0, Words::default()).unwrap();
+        restore(place.path("backup"), place.dir(2), 2, Words::default()).unwrap();
+        for id in [1, 2] {
+            assert_eq!(place.restart(id).await.cluster_version(), version);
+        }
     }
 }
 
-#[tokio::test(crate = "world")]
-async fn an_unsupported_minority_raises_an_alarm_and_does_not_lead_and_a_majority_stops_the_node() {
-    let place = Place::new();
-    let mut nodes = place.cluster(3).await;
-    World::pass(Duration::from_secs(2)).await;
-    restart_as(&place, &mut nodes, 3, UNSUPPORTED).await;
-    until(|| nodes[..2].iter().all(has_alarm)).await;
-    assert_says(nodes[0].transfer_leader(3).await.unwrap_err(), "no longer supported");
-    assert_says(nodes[2].propose("old".into()).await.unwrap_err(), "node 3 runs Quorate 0.1.3");
-    assert_says(nodes[2].read(|_| ()).await.unwrap_err(), "node 3 runs Quorate 0.1.3");
+/// Answers each handshake at `addr` as node 3 of an old release does, which names no release.
+async fn listen_as_old_release(addr: &str, cluster_id: Option<u128>, uid: u128) {
+    let from =
+        PeerIdentity { node_id: "3".to_owned(), uid, incarnation: 9, boot: 9, address: addr.to_owned() };
+    let hello = Hello {
+        protocol: VersionRange { min: 1, max: 2 },
+        cluster_id,
+        from,
+        to: None,
+        carries_raft: true,
+        message_size_max: 1 << 20,
+        release: String::new(),
+    };
+    let reply = write_hello_reply(HelloReply { hello: Some(hello), refusal: None }).unwrap();
 
-    // Only node 3 has the last entry, so only node 3 could win an election.
-    nodes[1].abort().await;
-    nodes[0].propose("last".into()).await.unwrap();
-    nodes[0].abort().await;
-    nodes[1] = place.restart(2).await;
-    World::pass(Duration::from_secs(5)).await;
-    assert_eq!((nodes[2].status().leader, has_alarm(&nodes[1])), (None, true));
-    restart_as(&place, &mut nodes, 3, CURRENT).await;
-    words(&nodes[2]).await;
-    assert!(!has_alarm(&nodes[1]));
-
-    nodes[0] = place.start(place.builder(1).imitate_unsupported_release()).await;
-    nodes[2].abort().await;
-    nodes[2] = place.start(place.builder(3).imitate_unsupported_release()).await;
-    assert_says(within(nodes[1].stopped()).await, "a majority of the voters, [1, 3], runs Quorate 0.1.3");
+    let listener = Host::default().listen(addr).await.unwrap();
+    let answers = listener.incoming.for_each_concurrent(None, async |incoming| {
+        let mut stream = incoming.unwrap().connection.await.unwrap().stream;
+        _ = stream.write_all(&reply).await;
+        _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+    });
+    answers.await;
 }
 
 #[tokio::test(crate = "world")]
-async fn a_new_node_is_not_blamed_for_the_release_of_a_removed_member_with_its_id() {
+async fn a_member_with_an_old_release_raises_an_alarm_and_is_not_joined() {
+    const CAUSE: &str = "node 3 runs a release of Quorate before 0.1.5";
     let place = Place::new();
-    let mut nodes = place.cluster(3).await;
-    World::pass(Duration::from_secs(2)).await;
-    restart_as(&place, &mut nodes, 3, UNSUPPORTED).await;
-    until(|| nodes[..2].iter().all(has_alarm)).await;
+    let nodes = place.cluster(3).await;
+    let (addr, cluster_id, uid) =
+        (place.addr(3), nodes[2].status().cluster_id.unwrap(), nodes[2].member().uid);
+    let has_alarm = || {
+        let mut alarms = nodes[..2].iter().flat_map(|node| node.status().alarms);
+        alarms.any(|alarm| alarm.kind == AlarmKind::SilentMember && alarm.text.contains(CAUSE))
+    };
     nodes[2].shutdown().await;
-    nodes[0].remove(3).await.unwrap();
-    fs::remove_dir_all(place.dir(3)).unwrap();
-    assert_says(refused(place.builder(3).join(place.addr(1))).await, "id 3 was removed");
-}
 
-#[tokio::test(crate = "world")]
-async fn the_first_number_of_copies_follows_a_command_that_stops_an_unsupported_release() {
-    let place = Place::new();
-    let [one] = fleet::fleets(&place).await;
-    for (group, entries) in [(1, 2), (2, 1)] {
-        let before = one.node().status().applied.unwrap();
-        one.create(group, Placement::copies(1)).await.unwrap();
-        assert_eq!(one.node().status().applied, Some(before + entries));
+    let checks = async {
+        until(has_alarm).await;
+        assert_says(refused(place.builder(4).join(&addr)).await, CAUSE);
+    };
+    tokio::select! {
+        biased;
+        () = listen_as_old_release(&addr, Some(cluster_id.0), uid.0) => unreachable!(),
+        () = checks => {}
     }
+
+    let _third = place.restart(3).await;
+    until(|| !has_alarm()).await;
 }

@@ -73,10 +73,7 @@ async fn start<P: Program>(builder: Builder) -> Node<Kept<P>> {
 
 /// A cluster of two voters.
 async fn pair<P: Program>(place: &Place) -> [Node<Kept<P>>; 2] {
-    // Only an upgraded cluster writes JSON.
-    let first =
-        if P::FORMAT == Format::Json { place.builder(1).begin_as_upgraded() } else { place.builder(1) };
-    let one = start::<P>(first.bootstrap()).await;
+    let one = start::<P>(place.builder(1).bootstrap()).await;
     let two = start::<P>(place.builder(2).join(place.addr(1))).await;
     within(one.promote_within(2, DEADLINE)).await.unwrap();
     [one, two]
@@ -141,6 +138,7 @@ impl Program for InJson {
     type Command = Loose;
     type Response = usize;
     const FORMAT: Format = Format::Json;
+    const BY_POSITION: bool = true;
 }
 
 #[tokio::test(crate = "world")]
@@ -311,6 +309,7 @@ impl Program for Jobs {
     type Command = Job;
     type Response = usize;
     const FORMAT: Format = Format::Json;
+    const BY_POSITION: bool = true;
 }
 
 struct TimedJobs;
@@ -319,6 +318,7 @@ impl Program for TimedJobs {
     type Command = TimedJob;
     type Response = usize;
     const FORMAT: Format = Format::Json;
+    const BY_POSITION: bool = true;
     const VERSION: u32 = 1;
 
     fn version(job: &TimedJob) -> u32 {

@@ -1,16 +1,16 @@
-//! Commands and responses in the named encoding, in the formats of cluster version 3, and across the raise.
+//! Commands and responses in the named encoding, by position, and across a change from the one to the other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_node::fleet::{Limits, Placement};
+use quorate_node::fleet::{Fleet, Placement};
 use quorate_node::sessions::RequestId;
 use quorate_node::testing::{Program, TestCluster};
-use quorate_node::{Builder, Format, IdempotencyKey, ProposeError, StateMachine};
+use quorate_node::{Format, IdempotencyKey, Node, ProposeError, StateMachine};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use crate::common::{Place, fleet, until, world};
+use crate::common::{Place, world};
 use crate::generators::{Any, Random};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ enum Decision {
     Granted,
 }
 
-fn as_tuple<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
+pub(crate) fn as_tuple<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
     <(u64, u32)>::deserialize(input).map(|(seconds, nanos)| Duration::new(seconds, nanos))
 }
 
@@ -42,12 +42,13 @@ const DENIED: Item = Item::Decision(Decision::Denied);
 
 /// Responds with the number of commands, and with the command. For 0, it takes a value that its format cannot hold.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Echo<const JSON: bool = false>(u64);
+struct Echo<const JSON: bool = false, const BY_POSITION: bool = false>(u64);
 
-impl<const JSON: bool> StateMachine for Echo<JSON> {
+impl<const JSON: bool, const BY_POSITION: bool> StateMachine for Echo<JSON, BY_POSITION> {
     type Command = Item;
     type Response = (u64, Item);
     const FORMAT: Format = if JSON { Format::Json } else { Format::Postcard };
+    const BY_POSITION: bool = BY_POSITION;
 
     fn apply(&mut self, _index: u64, item: Item) -> (u64, Item) {
         self.0 += 1;
@@ -58,31 +59,20 @@ impl<const JSON: bool> StateMachine for Echo<JSON> {
     }
 }
 
-fn upgraded<const JSON: bool>() -> TestCluster<Echo<JSON>> {
-    TestCluster::start(1, 3, Program::new(Echo::default).options(|_, builder| builder.begin_as_upgraded()))
-}
-
-fn raise<const JSON: bool>(cluster: &mut TestCluster<Echo<JSON>>) {
-    cluster.pass(Duration::from_secs(1));
-    assert_eq!(cluster.run(2, async |node| node.cluster_version()), 3);
-    cluster.run(2, async |node| node.raise_cluster_version().await).unwrap();
-    cluster.pass(Duration::from_secs(1));
-}
-
 fn request(after: u64) -> (Option<RequestId>, IdempotencyKey) {
     (Some(RequestId { client: 1, session: 0, number: 1, after }), IdempotencyKey::new(None, "k").unwrap())
 }
 
 #[test]
-fn a_response_that_version_3_would_change_is_withheld_until_the_raise() {
+fn a_response_that_its_format_would_change_is_withheld() {
     fn check<const JSON: bool>(expected: Item) {
-        let mut cluster = upgraded::<JSON>();
+        let mut cluster = TestCluster::start(1, 3, Echo::<JSON, true>::default);
         let error = cluster.propose_on(2, Item::Number(0)).unwrap_err();
         assert!(
-            matches!(&error, ProposeError::NoResponse { cause } if cause.contains("read back") && cause.contains("raise_cluster_version")),
+            matches!(&error, ProposeError::NoResponse { cause } if cause.contains("read back")),
             "{error}"
         );
-        raise(&mut cluster);
+        let mut cluster = cluster.upgrade(Echo::<JSON>::default);
         assert_eq!(cluster.propose(Item::Number(0)), Ok((2, expected)));
     }
     check::<true>(NULL);
@@ -102,42 +92,57 @@ async fn a_new_cluster_has_names_from_the_first_command_of_each_member() {
 }
 
 #[test]
-fn a_command_with_names_needs_the_raise_and_earlier_requests_keep_their_responses() {
-    let mut cluster = upgraded::<false>();
-    let repeat = |cluster: &mut TestCluster<Echo>| {
+fn requests_by_position_keep_their_responses_when_commands_get_names() {
+    fn repeat<const BY_POSITION: bool>(cluster: &mut TestCluster<Echo<false, BY_POSITION>>) {
         cluster.run(2, async |node| {
             let ((id, key), item) = (request(1), Item::Number(7));
             assert_eq!(node.propose_for_client(id, item.clone()).await, Ok((1, item.clone())));
             assert_eq!(node.propose_with_key(key, item.clone()).await, Ok((2, item)));
-            node.cluster_version()
-        })
-    };
-    let error = cluster.propose_on(2, NULL).unwrap_err().to_string();
-    assert!(error.contains("raise_cluster_version"), "{error}");
-    assert_eq!(repeat(&mut cluster), 3);
-    raise(&mut cluster);
+        });
+    }
+    let mut cluster = TestCluster::start(1, 3, Echo::<false, true>::default);
+    repeat(&mut cluster);
+    let mut cluster = cluster.upgrade(<Echo>::default);
     assert_eq!(cluster.propose_on(2, NULL), Ok((3, NULL)));
-    cluster.pass(Duration::from_secs(1));
-    assert_eq!(repeat(&mut cluster), 5);
+    repeat(&mut cluster);
+}
+
+/// A node of the previous release writes commands and digests by position until version 3 is raised.
+#[test]
+fn a_retry_with_a_key_may_have_the_other_encoding() {
+    async fn send<const BY_POSITION: bool>(node: &Node<Echo<false, BY_POSITION>>, key: &str) -> u64 {
+        let key = IdempotencyKey::new(None, key).unwrap();
+        let (count, item) = node.propose_with_key(key, Item::Number(7)).await.unwrap();
+        assert_eq!(item, Item::Number(7));
+        count
+    }
+    let mut cluster = TestCluster::start(1, 3, Echo::<false, true>::default);
+    assert_eq!(cluster.run(1, async |node| send(node, "first").await), 1);
+
+    let mut cluster = cluster.upgrade(<Echo>::default);
+    assert_eq!(cluster.run(2, async |node| send(node, "first").await), 1);
+    assert_eq!(cluster.run(2, async |node| send(node, "second").await), 2);
+
+    let mut cluster = cluster.upgrade(Echo::<false, true>::default);
+    assert_eq!(cluster.run(1, async |node| send(node, "second").await), 2);
 }
 
 #[tokio::test(crate = "world")]
-async fn a_group_needs_the_raise_and_keeps_its_responses_too() {
-    let place = Place::new();
-    let [one, two] =
-        fleet::fleets_of::<Echo, 2>(&place, Limits::default(), &Builder::begin_as_upgraded).await;
-    one.create(1, Placement::voters([1])).await.unwrap();
-    for version in [3, 5] {
-        until(|| two.node().cluster_version() == version).await;
-        let (group, (id, key), item) = (two.group(1), request(0), Item::Number(7));
+async fn a_group_keeps_its_responses_too() {
+    async fn repeat<const BY_POSITION: bool>(fleet: &Fleet<Echo<false, BY_POSITION>>) {
+        let (group, (id, key), item) = (fleet.group(1), request(0), Item::Number(7));
         assert_eq!(group.propose_for_client(id, item.clone()).await, Ok((1, item.clone())));
         assert_eq!(group.propose_with_key(key, item.clone()).await, Ok((2, item)));
-        if version == 3 {
-            assert!(group.propose(NULL).await.unwrap_err().to_string().contains("raise_cluster_version"));
-            one.node().raise_cluster_version().await.unwrap();
-        }
     }
-    assert_eq!(two.group(1).propose(NULL).await, Ok((3, NULL)));
+    let place = Place::new();
+    let fleet = Fleet::start(place.builder(1).bootstrap(), |_| Echo::<false, true>::default()).await.unwrap();
+    fleet.create(1, Placement::voters([1])).await.unwrap();
+    repeat(&fleet).await;
+    fleet.shutdown().await;
+
+    let fleet = Fleet::start(place.builder(1), |_| <Echo>::default()).await.unwrap();
+    repeat(&fleet).await;
+    assert_eq!(fleet.group(1).propose(NULL).await, Ok((3, NULL)));
 }
 
 #[test]

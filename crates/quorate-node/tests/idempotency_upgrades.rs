@@ -149,8 +149,18 @@ fn a_clock_can_be_added_after_a_key() {
 
 #[test]
 fn a_kept_response_survives_a_change_of_format() {
-    let program = quorate_node::testing::Program::new(Count::<First, true>::new);
-    let mut cluster = TestCluster::start(1, 1, program.options(|_, builder| builder.begin_as_upgraded()));
+    types! { #[serde(transparent)] struct InJson(Count<First, true>); }
+    impl StateMachine for InJson {
+        type Command = First;
+        type Response = u64;
+        const FORMAT: Format = Format::Json;
+        const BY_POSITION: bool = true;
+
+        fn apply(&mut self, index: u64, command: First) -> u64 {
+            self.0.apply(index, command)
+        }
+    }
+    let mut cluster = TestCluster::start(1, 1, || InJson(Count::new()));
     assert_eq!(send(&mut cluster, "k", First::Add(1)), Ok(1));
     snapshot(&mut cluster);
     let mut cluster = cluster.upgrade(Count::<First>::new);

@@ -260,11 +260,3 @@ fn a_change_of_the_metadata_outwaits_a_partitioned_or_removed_node() {
         assert!(!pair.has_lease());
     }
 }
-
-#[test]
-fn there_is_no_metadata_lease_while_a_member_may_run_an_older_release() {
-    let pair = Pair::new(Builder::begin_as_upgraded);
-    assert!(!pair.has_lease());
-    pair.cut();
-    assert_eq!(pair.change_metadata(TIMEOUT), Ok(()));
-}

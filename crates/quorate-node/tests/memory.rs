@@ -251,10 +251,10 @@ impl<const BY_POSITION: bool> StateMachine for Derived<BY_POSITION> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_serde_snapshot_of_a_group_is_streamed_in_json_and_in_postcard() {
+async fn a_serde_snapshot_of_a_group_is_streamed() {
     let _turn = TURN.lock().await;
     let (place, pieces) = (Place::new(), SERDE_HEADROOM_BYTES / PIECE_BYTES + 1);
-    let builder = builder(&place, 1).bootstrap().begin_as_upgraded().verify_every(None);
+    let builder = builder(&place, 1).bootstrap().verify_every(None);
     let fleet = within(Fleet::start(builder, |_| Derived::<true>(BTreeMap::new(), Pieces(0)))).await.unwrap();
     limit_memory(SERDE_HEADROOM_BYTES);
     for has_entry in [false, true] {

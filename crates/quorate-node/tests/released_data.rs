@@ -156,7 +156,8 @@ async fn the_data_is_read() -> Result<()> {
         let orders: Vec<_> = (1..last).map(order).collect();
         assert_eq!(node.read(|shop| shop.orders.clone()).await?, orders);
         assert_eq!(group.read(|shop| shop.orders.clone()).await?, orders);
-        assert_eq!((node.cluster_version(), fleet.node().cluster_version()), (4, 4));
+        // The data has version 4.
+        crate::common::until(|| (node.cluster_version(), fleet.node().cluster_version()) == (5, 5)).await;
         // All requests but the last are retries, which get their stored responses.
         for number in 1..=last {
             assert_eq!(node.propose_for_client(request(number), place(number)).await?, placed(number));

@@ -60,10 +60,10 @@ fn scratch(write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Resul
 
 fn written<S: Snapshot>(state: &S) -> io::Result<Vec<u8>> {
     let (mut streamed, mut buffered) = (Vec::new(), Vec::new());
-    S::write_snapshot_streamed(state.freeze(), &mut streamed, &scratch, None)?;
+    S::write_snapshot_streamed(state.freeze(), &mut streamed, &scratch)?;
     S::write_snapshot(state.freeze(), &mut buffered)?;
-    assert!(streamed == buffered);
-    Ok(streamed)
+    state.read_snapshot(&mut &streamed[..])?;
+    Ok(buffered)
 }
 
 fn round_trip<T>(value: T, format: u8)
@@ -120,12 +120,9 @@ fn damage_and_errors_of_the_disk_are_told_apart() {
         for mut damaged in [cut, &[&bytes, &b"0"[..]].concat(), &endless] {
             assert_eq!(failure(&mut damaged), ErrorKind::InvalidData);
         }
-        let full = <(String, f64)>::write_snapshot_streamed(
-            state,
-            &mut bytes,
-            &|write| write(&mut &mut [0; 99][..]).and_then(|()| scratch(write)),
-            None,
-        );
+        let full = <(String, f64)>::write_snapshot_streamed(state, &mut bytes, &|write| {
+            write(&mut &mut [0; 99][..]).and_then(|()| scratch(write))
+        });
         assert_eq!(full.unwrap_err().kind(), ErrorKind::WriteZero);
     }
 }

@@ -193,21 +193,13 @@ impl KeyValueNode {
         command: Command,
     ) -> Result<Response, ProposeError> {
         self.check(&command).await?;
-        let id = match id {
-            WriteId::Request(id) => id,
+        let command = as_owner(&command).unwrap_or(command);
+        match id {
+            WriteId::Request(id) => either!(&self.typed, node => node.propose_for_client(id, command).await),
             WriteId::Key(key) => {
-                let command = as_owner(&command).unwrap_or(command);
-                return either!(&self.typed, node => Box::pin(node.propose_with_key(*key, command)).await);
-            }
-        };
-        if let Some(owned) = as_owner(&command) {
-            match either!(&self.typed, node => node.propose_for_client(id, owned).await) {
-                // A member that last ran 0.1.2 may still be down. Until it is upgraded or removed, leases count for no share.
-                Err(ProposeError::TooNew { .. }) => {}
-                result => return result,
+                either!(&self.typed, node => Box::pin(node.propose_with_key(*key, command)).await)
             }
         }
-        either!(&self.typed, node => node.propose_for_client(id, command).await)
     }
 
     /// How much of the limits on leases is used.

@@ -214,6 +214,11 @@ pub struct Options {
     #[arg(long, help_heading = "Comparing members")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_serving_if_diverged: bool,
+    /// Keep the cluster version from rising, so that the members can go back to the previous release; by default, it rises an hour after
+    /// all members are upgraded
+    #[arg(long, help_heading = "Upgrades")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hold_cluster_version: bool,
 }
 
 /// Validated options, with defaults filled in.
@@ -452,6 +457,9 @@ impl Options {
         }
         if let Some(text) = &self.verify_every {
             builder = builder.verify_every(verify_interval(text)?);
+        }
+        if self.hold_cluster_version {
+            builder = builder.hold_cluster_version();
         }
         if self.stop_serving_if_diverged {
             builder = builder.stop_serving_if_diverged();

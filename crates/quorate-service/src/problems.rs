@@ -2,7 +2,8 @@
 //!
 //! One dead node raises several alarms, and makes each of its groups unhealthy. Three causes are recognized: members that do not respond,
 //! full disks of a fleet, and an upgrade. Each gets a message with its consequence and the remedy, in place of the alarms that follow
-//! from it. All other alarms and unhealthy groups keep their texts, and equal texts are merged.
+//! from it. All other alarms and unhealthy groups keep their texts, and equal texts are merged. A cluster version that has not risen
+//! yet gets a note.
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::fleet::Impact;
 use quorate_node::membership::{MemberStatus, Members};
-use quorate_node::monitoring::{Alarm, QuorumStatus, Role};
+use quorate_node::monitoring::{Alarm, ClusterVersionStatus, PendingRaise, QuorumStatus, Role};
 use quorate_node::{AlarmKind, NodeId, Status};
 use serde::Serialize;
 
@@ -58,6 +59,7 @@ impl<'a> Reports<'a> {
         problems.extend(self.late_members(has_lasted));
         problems.extend(self.full_disks(&mut alarms));
         problems.extend(self.upgrade(&mut alarms));
+        problems.extend(self.cluster_version());
         problems.extend(self.other_alarms(&alarms));
         problems.extend(self.groups.into_iter().flat_map(|groups| other_groups(groups, has_lasted)));
         problems.sort_by_key(|problem| !problem.is_fault);
@@ -177,6 +179,36 @@ impl<'a> Reports<'a> {
                 .to_owned(),
         );
         Some(Problem { is_fault: false, text: sentences.join(" ") })
+    }
+
+    /// When the cluster version rises, or what that waits for.
+    fn cluster_version(&self) -> Option<Problem> {
+        let ClusterVersionStatus { current, newest, raise, .. } = self.quorum?.cluster_version?;
+        let rises = format!("It rises to {newest}");
+        let plan = match raise? {
+            PendingRaise::Operator { node } => format!(
+                "Node {node} holds it. {rises} an hour after no member has `--hold-cluster-version`, or at once with \
+                 `POST /v1/admin/raise-version`."
+            ),
+            PendingRaise::Upgrade { node } => {
+                format!("{rises} an hour after the last upgrade, and waits for that of node {node}.")
+            }
+            PendingRaise::Response { node } => {
+                format!("{rises} only while all members respond, and waits for node {node}.")
+            }
+            PendingRaise::Time { seconds } => {
+                let when = match seconds {
+                    0..=60 => "within a minute".to_owned(),
+                    _ => format!("in {} minutes", seconds.div_ceil(60)),
+                };
+                format!(
+                    "{rises} {when}, an hour after the last start or removal of a member. Until then, the nodes can go back to the \
+                     previous release."
+                )
+            }
+            _ => format!("{rises} later."),
+        };
+        Some(Problem { is_fault: false, text: format!("The cluster version is {current}. {plan}") })
     }
 
     /// The alarms that no recognized cause explains.

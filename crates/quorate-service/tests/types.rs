@@ -54,11 +54,14 @@ async fn a_command_and_its_response_arrive_unchanged_or_are_refused() {
     let (dir, (address, listener)) = (tempfile::tempdir().unwrap(), listen().await);
     let empty = || Till(Sale { price: 0.0, count: 1 });
     let builder = Node::builder(1, dir.path(), "127.0.0.1:0").client_addr(&address).request_timeout(LONG);
-    let node = builder.begin_as_upgraded().bootstrap().start(empty()).await.unwrap();
+    let node = builder.hold_cluster_version().bootstrap().start(empty()).await.unwrap();
     let server = Server::start(listener);
     server.open(&Service::new("till", empty), node.clone());
+    let (_, quorum) = curl(&address, "GET /v1/quorum", &[], "").await;
+    let held = r#""cluster_version":{"current":5,"newest":6,"raise":{"waits_for":"operator","node":1}}"#;
+    assert!(quorum.contains(held), "{quorum}");
     assert_eq!(curl(&address, "POST /v1/admin/raise-version", &[], "").await.0, 200);
-    assert_eq!(node.cluster_version(), 5);
+    assert_eq!(node.cluster_version(), 6);
 
     let new = Client::<Till<NewSale>>::new([address.clone()], LONG);
     let error = new.propose(&NewSale { price: 100.0, discount: 30 }).await.unwrap_err();

@@ -141,28 +141,14 @@ impl Store {
 
     /// Reads a replica on any node. Linearizable. Where the relay cannot be used, this responds as to [`Query::Part`].
     async fn query(&self, group: GroupId, query: Query, key: &str) -> Result<Response, ApiError> {
-        let handle = self.fleet.group(group);
-        if handle.locate().await?.is_here || !self.has_old_member() {
-            match self.reader.query(group, &(query, key.to_owned())).await {
-                Err(error) if error.clone().body().code == "not_relayed" => {}
-                answered => return answered,
-            }
+        match self.reader.query(group, &(query, key.to_owned())).await {
+            Err(error) if error.clone().body().code == "not_relayed" => {}
+            answered => return answered,
         }
-        Ok(handle.propose(Command::Get { key: key.to_owned() }).await?)
+        Ok(self.fleet.group(group).propose(Command::Get { key: key.to_owned() }).await?)
     }
 
-    /// Whether a member runs 0.1.4, which answers no relayed query.
-    fn has_old_member(&self) -> bool {
-        self.fleet.node().members().members.iter().any(|status| status.member.command_version == Some(0))
-    }
-
-    /// Proposes a command, in its former version while a member runs 0.1.4.
     async fn propose(&self, group: GroupId, command: Command) -> Result<Response, GroupError> {
-        let command = match command {
-            Command::Write { key, value } if self.has_old_member() => Command::Set { key, value },
-            Command::Freeze { key, to } if self.has_old_member() => Command::Cut { key, to },
-            command => command,
-        };
         match self.fleet.group(group).propose(command).await? {
             Response::Rejected(cause) => Err(GroupError::Invalid { cause: cause.to_string() }),
             response => Ok(response),

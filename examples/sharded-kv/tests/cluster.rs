@@ -120,6 +120,17 @@ impl Cluster {
         self.processes.borrow_mut()[id - 1].get_or_insert_with(|| command.spawn().unwrap());
     }
 
+    /// Waits until a node has ended with an error. Returns its log.
+    pub(crate) async fn failure(&self, id: usize) -> String {
+        assert!(!self.exit(id).await.success());
+        std::fs::read_to_string(self.dir.path().join(format!("{id}.log"))).unwrap()
+    }
+
+    async fn exit(&self, id: usize) -> std::process::ExitStatus {
+        let process = RefCell::new(self.processes.borrow_mut()[id - 1].take().unwrap());
+        until(async |_| process.borrow_mut().try_wait().unwrap().ok_or(format!("node {id} still runs"))).await
+    }
+
     /// `kill -9`
     pub(crate) fn kill(&self, id: usize) {
         if let Some(mut process) = self.processes.borrow_mut()[id - 1].take() {
@@ -131,10 +142,7 @@ impl Cluster {
     /// Stops a node in order, and waits for its end.
     pub(crate) async fn terminate(&self, id: usize) {
         self.signal(id, Signal::TERM);
-        let process = RefCell::new(self.processes.borrow_mut()[id - 1].take().unwrap());
-        let exit =
-            until(async |_| process.borrow_mut().try_wait().unwrap().ok_or(format!("node {id} still runs")))
-                .await;
+        let exit = self.exit(id).await;
         assert!(exit.success(), "node {id}: {exit}");
     }
 

@@ -20,9 +20,9 @@ use crate::{Change, Run};
 /// the same program.
 const OLDER: &str = "QUORATE_OLDER_FLEET";
 
-/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither.
-const OLDER_CLUSTER_VERSION: u32 = 4;
-const CLUSTER_VERSION: u32 = 5;
+/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither in its first hour.
+const OLDER_CLUSTER_VERSION: u32 = 5;
+const CLUSTER_VERSION: u32 = 6;
 
 /// Offsets in the header of a log segment: its feature bits, its number, and the size of its file.
 const SEGMENT_FEATURES_AT: usize = 16;
@@ -67,9 +67,10 @@ const GOLDEN_0_1_5: Golden = Golden { release: "0.1.5", middle: 5, last: 2 };
 
 /// After each restart, a range splits and another one moves, so both builds exchange changes of the catalog, entries and snapshots.
 #[tokio::test]
-async fn a_cluster_is_upgraded_node_by_node() {
+async fn a_cluster_is_upgraded_node_by_node_and_back() {
     let older = older_program();
-    let run = Run::start(older.as_deref().unwrap_or(Path::new(PROGRAM))).await;
+    let first_program = older.as_deref().unwrap_or(Path::new(PROGRAM));
+    let run = Run::start(first_program).await;
     let operator = async {
         run.cluster.start(4);
         run.change(Change::Split(5000), 0).await;
@@ -78,17 +79,18 @@ async fn a_cluster_is_upgraded_node_by_node() {
         for path in large.clone().cycle().take(90) {
             run.cluster.send(&format!("PUT {path}"), &value).await;
         }
-        // 0.1.4 cannot load a snapshot of tables, so each later move adds only the node that was just upgraded.
         run.change(Change::Move { range: 5000, without: 1, leader: 2 }, 0).await;
-        run.cluster.program.replace(PROGRAM.into());
-        for (step, id) in NODES.into_iter().enumerate() {
+        let upgrade = NODES.map(|id| (id, Path::new(PROGRAM)));
+        let way_back = NODES.map(|id| (id, first_program));
+        for (step, (id, program)) in upgrade.into_iter().chain(way_back).enumerate() {
+            run.cluster.program.replace(program.into());
             println!("node {id} restarts");
             run.cluster.terminate(id).await;
             run.writes(30).await;
             run.cluster.start(id);
             until(async |_| run.cluster.ask(id, "GET /readyz", "", DEADLINE).await).await;
-            run.change(Change::Split(5500 + 500 * step as u64), step).await;
-            run.change(Change::Move { range: 5000, without: id % NODES.len() + 1, leader: id }, step).await;
+            run.change(Change::Split(5250 + 250 * step as u64), id - 1).await;
+            run.change(Change::Move { range: 5000, without: id % NODES.len() + 1, leader: id }, id - 1).await;
             run.wait_for(&NODES, "ill_count", 0).await;
         }
         for path in large {
@@ -143,6 +145,27 @@ async fn a_cluster_is_upgraded_while_it_uses_keys_and_automatic_placement() {
     assert_eq!(settled_placement(cluster, FIRST).await["copies"], 3);
     assert_eq!(fleet.groups(), [FIRST, 101, 102]);
     assert_eq!(fleet.node().cluster_version(), cluster_version);
+
+    until(async |_| fleet.node().raise_cluster_version().await.map_err(|error| error.to_string())).await;
+    until(async |_| {
+        let metrics = cluster.ask(1, "GET /metrics", "", DEADLINE).await?;
+        let metric = metrics.lines().find(|line| line.starts_with("quorate_cluster_version")).unwrap();
+        metric.ends_with(&format!(" {CLUSTER_VERSION}")).then_some(()).ok_or(metric.to_owned())
+    })
+    .await;
+    if let Some(older) = older {
+        cluster.terminate(1).await;
+        cluster.program.replace(older);
+        cluster.start(1);
+        let log = cluster.failure(1).await;
+        assert!(log.contains("reads up to"), "{log}");
+
+        cluster.program.replace(PROGRAM.into());
+        cluster.start(1);
+        until(async |_| cluster.ask(1, "GET /readyz", "", DEADLINE).await).await;
+    }
+    until(all_work).await;
+    assert_eq!(cluster.send("GET /kv/new", "").await, "later");
     fleet.abort().await;
 }
 
@@ -154,17 +177,12 @@ async fn the_data_and_the_backup_of_0_1_2_are_read() {
 
 #[tokio::test]
 async fn the_data_and_the_backup_of_0_1_3_are_read() {
-    read_with_keys(&GOLDEN_0_1_3, async |fleet| {
-        assert_eq!(fleet.node().cluster_version(), 3);
-        until(async |_| fleet.node().raise_cluster_version().await.map_err(|error| error.to_string())).await;
-    })
-    .await;
+    read_with_keys(&GOLDEN_0_1_3, async |_| {}).await;
 }
 
 #[tokio::test]
 async fn the_data_and_the_backup_of_0_1_4_are_read() {
     read_with_keys(&GOLDEN_0_1_4, async |fleet| {
-        assert_eq!(fleet.node().cluster_version(), 4);
         // These reads ran before the deletions of the pair, so only their stored responses have the value.
         for key in ["get-1", "get-2"] {
             let key = IdempotencyKey::new(None, key).unwrap();
@@ -236,6 +254,8 @@ async fn read_with_keys(golden: &Golden, check: impl AsyncFnOnce(&Fleet<Disk<Tab
         fleet.group(FIRST).propose_with_key(key, set()).await.unwrap();
     }
     check(&fleet).await;
+    let is_raised = || fleet.node().cluster_version() == OLDER_CLUSTER_VERSION;
+    until(async |_| is_raised().then_some(()).ok_or("the version has not risen".to_owned())).await;
     fleet.abort().await;
     assert_eq!(
         cluster.send_or("GET /kv/a-once", "", Some("no_key")).await,

@@ -439,6 +439,8 @@ verbs! {
     Serve "serve [within=<n>ms]" &[Fleet],
     // `raise-version 2`: node 2 asks for the newest cluster version, while faults go on.
     RaiseVersion "raise-version <node>" &[Fleet],
+    // Ends all faults, restarts the nodes without their hold of the cluster version, and waits an hour for its raise.
+    AwaitRaise "await-raise" &[Fleet],
     // Checks `Prompt`.
     Prompt "prompt" &[Fleet],
 }

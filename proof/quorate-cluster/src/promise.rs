@@ -183,8 +183,8 @@ pub(crate) enum Promise {
     Truth,
     /// Servers and services: two writes have one revision, two clusters one term, or a node is in a cluster that was never created.
     Unique,
-    /// Fleet: the cluster version rises without a request, or while a member is down; a raise fails in a calm, upgraded cluster; or a node
-    /// loses the version.
+    /// Fleet: the cluster version rises without a request while it is held or before its hour, or while a member is down; a raise fails or is
+    /// missing in a calm, upgraded cluster; or a node loses the version.
     Version,
     /// Servers and services: a watch lacks a change, reports it twice or out of order, or reports a part of a revision as all of it.
     ///

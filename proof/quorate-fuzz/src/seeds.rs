@@ -157,7 +157,15 @@ fn peer(id: u128) -> PeerIdentity {
 fn hello_of(carries_raft: bool, cluster_id: Option<u128>) -> Hello {
     let to = Some(NodeTag { node_id: "2".to_owned(), uid: Some(2) });
     let message_size_max = 1 << 20;
-    Hello { protocol: PROTOCOL, cluster_id, from: peer(1), to, carries_raft, message_size_max }
+    Hello {
+        protocol: PROTOCOL,
+        cluster_id,
+        from: peer(1),
+        to,
+        carries_raft,
+        message_size_max,
+        release: "0.2.0".to_owned(),
+    }
 }
 
 fn refusals() -> Vec<HandshakeError> {

@@ -40,7 +40,7 @@ pub enum AlarmKind {
     LostMajority,
     /// If the leader fails, no other node can be elected.
     NoSuccessor,
-    /// A member does not respond to the leader.
+    /// A member does not respond to the leader, or is refused because its release of Quorate is too old.
     SilentMember,
     /// A disk is full: this node's, or those of so many voters that nothing can be committed.
     NoSpace,
@@ -53,7 +53,7 @@ pub enum AlarmKind {
     Certificate,
     /// The clock of a member runs faster or slower than the leader's, or its date differs from that of the other voters.
     ClockDrift,
-    /// The members run different versions of the application, or one runs a release of Quorate that is no longer supported.
+    /// The members run different versions of the application.
     MixedVersions,
     /// A membership change is in progress, a new quorum rule is not in force yet, or the promotion of this node is refused.
     MembershipChange,

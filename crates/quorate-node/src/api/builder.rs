@@ -63,9 +63,7 @@ pub struct Builder {
     pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
-    /// Set by tests that imitate an unsupported release.
-    pub(crate) imitates_unsupported: bool,
-    pub(crate) begins_as_upgraded: bool,
+    pub(crate) holds_cluster_version: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -137,8 +135,7 @@ impl Builder {
             verify_every: Some(Duration::from_secs(3600)),
             stops_serving_if_diverged: false,
             has_groups: false,
-            imitates_unsupported: false,
-            begins_as_upgraded: false,
+            holds_cluster_version: false,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -201,17 +198,13 @@ impl Builder {
         self
     }
 
-    /// Rejects the requests by which other nodes recognize a supported release. For tests; not a stable API.
-    #[doc(hidden)]
-    pub fn imitate_unsupported_release(mut self) -> Self {
-        self.imitates_unsupported = true;
-        self
-    }
-
-    /// Lets a new cluster begin with version 3, like one that 0.1.3 has created. For tests; not a stable API.
-    #[doc(hidden)]
-    pub fn begin_as_upgraded(mut self) -> Self {
-        self.begins_as_upgraded = true;
+    /// Keeps the cluster version (`docs/how-to/upgrade.md#the-cluster-version`) from rising by itself, so that the members can go back to
+    /// the previous release. Without this, the version rises an hour after all members read the newer one.
+    ///
+    /// One member with this option holds the whole cluster, and a cluster that it bootstraps begins with the version of the previous
+    /// release. [`Node::raise_cluster_version`](crate::Node::raise_cluster_version) still raises the version.
+    pub fn hold_cluster_version(mut self) -> Self {
+        self.holds_cluster_version = true;
         self
     }
 

@@ -52,8 +52,7 @@ pub struct Status {
     pub id: NodeId,
     /// The uid of its data directory.
     pub uid: Uid,
-    /// The version of this library that the node runs. Empty if it is older than this field.
-    #[serde(default)]
+    /// The version of this library that the node runs.
     pub version: String,
     /// How many times this data directory was started.
     pub incarnation: u64,
@@ -169,9 +168,51 @@ pub struct QuorumStatus {
     /// Which losses the present voters survive, in sentences; see [`Node::explain_quorum`](crate::Node::explain_quorum).
     #[serde(default)]
     pub explanation: Vec<String>,
-    /// The program of each member that responded to a [survey](crate::Node::survey). Members with release 0.1.4 are missing.
+    /// The program of each member that responded to a [survey](crate::Node::survey).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<NodeId, Program>,
+    /// The cluster version, and when it rises. Only a [survey](crate::Node::survey) has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_version: Option<ClusterVersionStatus>,
+}
+
+/// The cluster version (`docs/how-to/upgrade.md#the-cluster-version`), and when it rises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterVersionStatus {
+    /// The version, as far as the node that was asked has applied the log.
+    pub current: u32,
+    /// The newest version that this node reads.
+    pub newest: u32,
+    /// What the raise to that version waits for. `None` if the cluster has that version.
+    pub raise: Option<PendingRaise>,
+}
+
+/// What the automatic raise of the cluster version waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "waits_for", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum PendingRaise {
+    /// A member [holds the version](crate::Builder::hold_cluster_version).
+    Operator {
+        /// That member.
+        node: NodeId,
+    },
+    /// A member does not read the newest version.
+    Upgrade {
+        /// That member.
+        node: NodeId,
+    },
+    /// A member does not respond, so it may come back with an older release.
+    Response {
+        /// That member.
+        node: NodeId,
+    },
+    /// All members read the newest version. It follows an hour after the last start or removal of a member.
+    Time {
+        /// Seconds until the raise.
+        seconds: u64,
+    },
 }
 
 /// The application that a node runs; see [`Builder::application`](crate::Builder::application).

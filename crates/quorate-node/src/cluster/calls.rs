@@ -15,7 +15,7 @@
 //! 4. Call it with `peers.ask::<calls::Name>((id, &member), request, within)`.
 //! 5. Handle older members, because releases mix during an upgrade. A member that does not know the call refuses it
 //!    with `CallRefusal::UnknownKind`, and the caller gets `PeerCallError::Unsupported`. The call then had no effect.
-//!    Fall back to an older call, as `cluster/readers.rs` does, or use the new one only from a cluster version on.
+//!    Fall back to an older call, or use the new one only from a cluster version on.
 //! 6. Pin the row in `calls/tests.rs`. After a release, its kind and its encodings must not change.
 //!
 //! A call that needs a redirect to the leader, the caller's timeout or a relay is a row of `requests` instead. It also
@@ -52,14 +52,13 @@ use crate::cluster::wire::{CALL_KIND, PeerCall, PeerRequest, PeerResponse};
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::encode;
 use crate::state::checks::command_types::ProbeAnswer;
-use crate::state::checks::command_types::example::Example;
 use crate::state::checks::command_types::record::TypeRecord;
 use crate::state::records::raft_types::LogId;
 use crate::storage::time_file::TimeRecord;
 
 calls! {
     // A topic has its own kind of call in the transport, and its own encodings.
-    // Do not reuse 105 and 109. A node of 0.1.3 sends them, and would take a response for a confirmation.
+    // Do not reuse 105, 109 and 113: earlier releases gave them other meanings.
     //
     // Name = kind, Route, TopicAccess: request as Codec => response as Codec;
     topics {
@@ -93,9 +92,6 @@ calls! {
 
         /// Exchanges the records of command types. `None` if the node has no record that this release reads.
         Examples = 112, Bulk, Public: OfferedRecord as RecordJson => Option<TypeRecord> as RecordJson;
-
-        /// Whether a node reads an example. Only release 0.1.4 needs this in place of [`Commands`].
-        Probe = 113, Bulk, Public: Example as Json => Option<ProbeAnswer> as Json;
 
         /// A probe of the link. The request may name its sender, for a probe in return.
         Link = 114, NewConnection, Members:
@@ -182,7 +178,7 @@ calls! {
         /// Asks a member to fetch a [`GroupStamp`] from the leader.
         RelayGroupStamp, Leader, Members: () => Result<time::Time, ProposeError> as GroupStamp;
 
-        /// Asks the leader whether the node with this id is a member already. Unknown to 0.1.4.
+        /// Asks the leader whether the node with this id is a member already.
         IsMember, Bulk, MembersOrNamedNode: NodeId => bool as IsMember;
     }
 }

@@ -21,6 +21,7 @@ use quorate_host::Host;
 
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::ClusterId;
+use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::PeerCallError;
 use crate::cluster::peers::Peers;
@@ -129,7 +130,9 @@ impl ForeignNodes {
         }
         Host::default().await_lookups(&self.seed_addrs).await;
         let check = async |addr: &String| {
-            let Err(PeerCallError::Refused(refusal, _)) = self.peers.version_at(addr, within).await else {
+            let Err(PeerCallError::Refused(refusal, _)) =
+                self.peers.ask_at::<calls::Version>(addr, (), within).await
+            else {
                 return None;
             };
             matches!(*refusal, HandshakeError::RestoredTwice { .. } | HandshakeError::WrongCluster { .. })

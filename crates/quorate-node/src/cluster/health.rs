@@ -28,8 +28,6 @@ pub(crate) enum HealthCondition {
     Diverged,
     /// It has computed something else than before its restart.
     ReplayMismatch,
-    /// It gets no votes. Only other members set this.
-    UnsupportedRelease,
     /// Its link with the leader is broken. Either end may be at fault, so the member reports this only to that leader.
     BrokenLink,
     /// It is preferred, but has no working links to a quorum. Only the leader sets this.
@@ -81,7 +79,6 @@ impl HealthConditions {
             | HealthCondition::StateHalted
             | HealthCondition::ApplyStalls
             | HealthCondition::Repairing
-            | HealthCondition::UnsupportedRelease
             | HealthCondition::LogOnly => HealthGrade::Unable,
             HealthCondition::CertificateExpired
             | HealthCondition::StateDamaged
@@ -134,7 +131,6 @@ impl fmt::Display for HealthConditions {
             HealthCondition::SlowVotes => "its disk is slow",
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",
-            HealthCondition::UnsupportedRelease => "it runs a release that is no longer supported",
             HealthCondition::BrokenLink => "its link with the leader is broken",
             HealthCondition::CannotWin => "it reaches too few voters",
             HealthCondition::CutOffFromSpace => "it reaches too few voters with disk space",

@@ -1,7 +1,6 @@
 //! This node as a member of the main group: its identity, its `Raft` handle, its replicated state and its timeouts. The other
 //! components of the [main group](crate::main_group) share it.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -36,8 +35,6 @@ pub(crate) struct LocalMember {
     /// Why the last command was rejected for its names. A repetition is not logged.
     pub(super) last_refusal: Mutex<Option<String>>,
     pub(super) down: DownMembers,
-    /// The members whose last response showed an unsupported release.
-    pub(super) unsupported: Mutex<BTreeSet<NodeId>>,
 }
 
 impl LocalMember {
@@ -61,7 +58,6 @@ impl LocalMember {
             type_check_deadline: OnceLock::new(),
             last_refusal: Mutex::default(),
             down: DownMembers::default(),
-            unsupported: Mutex::default(),
         }
     }
 
@@ -105,11 +101,6 @@ impl LocalMember {
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.cluster_id()
-    }
-
-    /// Whether a member is known to run a release that is no longer supported.
-    pub(crate) fn is_unsupported(&self, id: NodeId) -> bool {
-        self.unsupported.lock().contains(&id)
     }
 
     /// Whether this node holds no state.

@@ -1,6 +1,7 @@
 //! The requests, responses and errors of the [calls between nodes](super::calls).
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::type_config::alias::LeaderIdOf;
@@ -13,6 +14,7 @@ use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::status::{Members, NodeReport, Program, QuorumStatus};
 use crate::api::time::Time;
 use crate::cluster::health::HealthConditions;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{LogCommand, encode};
 use crate::state::application::response::EncodedResponse;
 use crate::state::checks::command_types::example::Example;
@@ -99,7 +101,7 @@ pub(crate) struct ClockReport {
     pub(crate) record: Option<TimeRecord>,
 }
 
-/// The cluster's time, in the form in which a leader of 0.1.2 broadcast it.
+/// The cluster's time, with the term of the leader that has measured it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimeBroadcast {
     pub(crate) term: u64,
@@ -122,8 +124,7 @@ pub(crate) struct ProbeReply {
     pub(crate) votes: bool,
     /// Whether the member can relay requests.
     pub(crate) reaches_leader: bool,
-    /// Whether the member has disk space for commands. A member with 0.1.4 does not say.
-    #[serde(default)]
+    /// Whether the member has disk space for commands.
     pub(crate) has_space: bool,
 }
 
@@ -135,8 +136,20 @@ pub(crate) struct SurveyReply {
     pub(crate) quorum: QuorumStatus,
     #[serde(rename = "flaws")]
     pub(crate) conditions: HealthConditions,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) program: Option<Program>,
+    pub(crate) program: Program,
+    /// `None` from a member of the previous release, which reads only [`ClusterVersion::BASELINE`].
+    pub(crate) version: Option<VersionReport>,
+}
+
+/// What a member reports for the automatic raise of the cluster version.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct VersionReport {
+    /// The newest version that it reads.
+    pub(crate) reads: ClusterVersion,
+    /// See [`Builder::hold_cluster_version`](crate::Builder::hold_cluster_version).
+    pub(crate) holds: bool,
+    /// The time since it has started, or since it has noticed the removal of a member, if that was later.
+    pub(crate) steady_for: Duration,
 }
 
 /// Why an RPC has failed.

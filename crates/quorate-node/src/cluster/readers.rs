@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok, try_join_all};
+use futures_util::future::{join_all, select_ok};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -25,14 +25,12 @@ use crate::cluster::messages::{EncodedExamples, PeerCallError};
 use crate::cluster::peers::{Peers, Recipient};
 use crate::cluster::type_exchange::store;
 use crate::state::application::command::{Encoding, LogCommand};
-use crate::state::checks::command_types::{CommandTypes, ProbeAnswer};
+use crate::state::checks::command_types::CommandTypes;
 use crate::state::records::admission::RETRY_AFTER;
 use crate::state::records::quorums::Quorums;
 
 /// A member that was silent gets this fraction of a heartbeat interval, in case it has just returned.
 const SILENT_WAIT_DIVISOR: u32 = 5;
-/// Maximum size of a command that fits into the probe of 0.1.4, in bytes. That probe takes up to four bytes for each.
-const OLD_PROBE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum wait of a caller without a timeout.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
@@ -210,35 +208,13 @@ impl ReaderCheck<'_> {
         within: Duration,
     ) -> Result<Readings, PeerCallError> {
         let asked = Instant::now();
-        let answers = match self.peers.ask::<calls::Commands>(to, request.clone(), within).await {
-            Err(PeerCallError::Unsupported(_)) => self.call_0_1_4(to, within).await?,
-            answers => answers?.ok_or(PeerCallError::Unexpected)?,
-        };
+        let answers = self.peers.ask::<calls::Commands>(to, request.clone(), within).await?;
+        let answers = answers.ok_or(PeerCallError::Unexpected)?;
         if answers.len() != self.commands.len() {
             return Err(PeerCallError::Unexpected);
         }
         self.local.down.note_answer(to.0, asked);
         Ok(answers.into_iter().map(|answer| self.types.hear_probe(to.0, answer)).collect())
-    }
-
-    /// Release 0.1.4 reads one example at a time.
-    async fn call_0_1_4(
-        &self,
-        to: Recipient<'_>,
-        within: Duration,
-    ) -> Result<Vec<ProbeAnswer>, PeerCallError> {
-        let mut calls = Vec::new();
-        for command in self.commands {
-            let example = match command.payload.len() {
-                ..=OLD_PROBE_BYTES_MAX => self.types.probe(command),
-                _ => self.types.shrunk_probe(command),
-            };
-            calls.push(async move {
-                let answer = self.peers.ask::<calls::Probe>(to, example, within).await?;
-                answer.ok_or(PeerCallError::Unexpected)
-            });
-        }
-        try_join_all(calls).await
     }
 }
 
@@ -295,7 +271,9 @@ async fn quorum_responds(
     let mut calls = FuturesUnordered::new();
     for (id, member) in membership.nodes() {
         if *id != local.id() && missing.insert(*id) {
-            calls.push(async move { peers.version_of((*id, member), within).await.map(|_| *id) });
+            calls.push(
+                async move { peers.ask::<calls::Version>((*id, member), (), within).await.map(|_| *id) },
+            );
         }
     }
     while !has_quorum_without(&missing) {

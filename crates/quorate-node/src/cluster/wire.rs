@@ -119,7 +119,7 @@ pub(crate) enum CommandOutcome {
     Redirect { leader: Option<(NodeId, Member)>, cause: String },
     /// As in [`PeerResponse`].
     Proposed(Result<Bytes, ProposeError>),
-    /// A [tagged](crate::state::application::response) response, from cluster version 4 on.
+    /// A [tagged](crate::state::application::response) response.
     Tagged(Bytes),
 }
 

@@ -17,6 +17,7 @@ use super::store::replica_state::{NewState, ReplicaState};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::time::Time;
 use crate::golden_tests::folder;
+use crate::golden_tests::with_headless_state;
 use crate::state::application::command::{CallerRequest, LogCommand, decode};
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
@@ -142,7 +143,7 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
     (1..).zip(changes()).for_each(|(index, change)| drop(catalog.apply(index, change)));
     let files = [
         ("label", label().encode()),
-        ("snapshot", machine.freeze().unwrap().snapshot().unwrap()),
+        ("snapshot", with_headless_state(&machine.freeze().unwrap().snapshot().unwrap(), &42_u64)),
         ("requests", requests().iter().fold(vec![PROTOCOL], extend)),
         ("responses", responses().iter().fold(vec![PROTOCOL], extend)),
         ("changes", serde_json::to_vec(&changes()).unwrap()),
@@ -180,17 +181,16 @@ fn extras_are_written_as_in_version_2() {
     for (index, mut command) in (0..).zip(commands) {
         command.set_stamp(Time::from_millis(1000 + index));
         let proposal = GroupProposal { node: 1, start: 1, number: index, floor: 0, command }.encode();
-        assert!(decode::<GroupProposal>(&proposal).is_err(), "release 0.1.2 must not apply it");
+        assert!(decode::<GroupProposal>(&proposal).is_err(), "a reader without extras must not apply it");
         let entry =
             EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: false } }.entry(&proposal);
         files.insert(format!("entry-{index}"), entry.to_vec());
         machine.apply(&[entry], &mut Vec::new()).unwrap();
     }
-    files.insert("snapshot".to_owned(), machine.freeze().unwrap().snapshot().unwrap());
-    files.insert(
-        "saved".to_owned(),
-        machine.freeze().unwrap().export(Default::default()).unwrap().bytes.into_bytes().unwrap().into(),
-    );
+    let snapshot = machine.freeze().unwrap().snapshot().unwrap();
+    let saved = machine.freeze().unwrap().export(Default::default()).unwrap().bytes.into_bytes().unwrap();
+    files.insert("snapshot".to_owned(), with_headless_state(&snapshot, &10_u64));
+    files.insert("saved".to_owned(), with_headless_state(&saved, &10_u64));
     golden::check(&folder("group-extras-2"), &files).unwrap();
 
     let installed = self::machine();

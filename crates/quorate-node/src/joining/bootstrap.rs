@@ -26,7 +26,6 @@ use crate::cluster::messages::{BootstrapObjection, PeerCallError};
 use crate::cluster::roster::adopt;
 use crate::cluster::{calls, seeds};
 use crate::joining::{ATTEMPT_MAX, BACKOFF, Joining};
-use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::records::settings::ClusterCommand;
 
 /// How far a node without a cluster has come with bootstrapping one.
@@ -133,9 +132,7 @@ impl Joining {
     /// continues like an upgraded one.
     async fn set_first_version(&self) {
         self.leadership.until(|_| true).await;
-        if self.first_version > ClusterVersion::V3
-            && let Ok(raise) = ClusterCommand::RaiseVersion(self.first_version).encode()
-        {
+        if let Ok(raise) = ClusterCommand::RaiseVersion(self.first_version).encode() {
             while self.local.raft().client_write(raise.clone()).await.is_err() {
                 tokio::time::sleep(self.local.timeouts().heartbeat).await;
             }

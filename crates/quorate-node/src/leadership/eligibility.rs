@@ -147,7 +147,6 @@ impl Eligibility {
     fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
         let mut conditions = self.others.lock().get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
-        conditions.set(HealthCondition::UnsupportedRelease, self.local.is_unsupported(id));
         conditions.set(HealthCondition::CannotWin, self.could_win.lock().get(&id) == Some(&false));
         conditions
     }

@@ -231,16 +231,36 @@ impl MembershipChanger {
         self.local.raft().change_membership(members, false).await.map(|_| Ok(()))
     }
 
+    /// Raises the cluster version to the baseline, if this node leads. Returns whether the cluster has that version now.
+    ///
+    /// This is no [`MembershipChange`], because it depends on no member: it need not wait for those that are down, nor for another change.
+    pub(super) async fn raise_to_baseline_here(&self, within: Duration) -> bool {
+        let raised = timeout(within, async {
+            // A bootstrap holds the turn until it has set the first version.
+            let _turn = self.turn.lock().await;
+            if self.local.state().cluster_version() < ClusterVersion::BASELINE {
+                // A new leader may not have applied an earlier raise yet.
+                self.current_view(within).await.ok()?;
+            }
+            self.raise_version(ClusterVersion::BASELINE).await.ok()?.ok()
+        });
+        matches!(raised.await, Ok(Some(())))
+    }
+
     /// Raises the cluster version if each member reads it. They are asked now, because one that is down may return with an older program.
     async fn raise_version(&self, version: ClusterVersion) -> Result<Changed, RaftWriteError> {
         if self.local.state().cluster_version() >= version {
             return Ok(Ok(()));
         }
+        if version <= ClusterVersion::BASELINE {
+            return self.write(ClusterCommand::RaiseVersion(version)).await;
+        }
+
         let (members, within) = (self.local.state().members(), self.local.timeouts().election_max);
         let checks = members.membership.nodes().map(async |(id, member)| {
             let reads = match *id == self.local.id() {
-                true => Ok(self.peers.own_version),
-                false => self.peers.version_of((*id, member), within).await,
+                true => Ok(ClusterVersion::NEWEST),
+                false => self.peers.ask::<calls::Version>((*id, member), (), within).await,
             };
             match reads {
                 Ok(reads) => version.check_reader(*id, reads),
@@ -398,7 +418,7 @@ impl MembershipChanger {
         // A node that cannot be reached now may join. If it is too old, it stops at the first format that it does not know.
         let probe_timeout = (within / 2).min(self.local.timeouts().election_min);
         if is_new
-            && let Ok(reads) = self.peers.version_at(&member.peer_addr, probe_timeout).await
+            && let Ok(reads) = self.peers.ask_at::<calls::Version>(&member.peer_addr, (), probe_timeout).await
             && let Err(cause) = self.local.state().cluster_version().check_reader(id, reads)
         {
             return Ok(Err(MembershipError::Invalid { cause }));

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use quorate::RaftMetrics;
+use quorate_grpc::HandshakeError;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
 use crate::api::member::NodeId;
@@ -14,7 +15,6 @@ use crate::leadership::MemberProgress;
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::has_successor;
-use crate::state::application::cluster_version::unsupported;
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::NodeConfig;
 
@@ -173,7 +173,7 @@ pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
     limits
 }
 
-/// The alarms about changes of the members that are not complete.
+/// The alarms about upgrades and changes of the members that are not complete.
 fn membership_alarms(
     group: &MainGroup,
     metrics: &RaftMetrics<NodeConfig>,
@@ -188,8 +188,11 @@ fn membership_alarms(
             "the members run different versions; complete the upgrade".to_owned(),
         );
     }
-    for (id, _) in membership.nodes().filter(|(id, _)| group.local.is_unsupported(**id)) {
-        raise(AlarmKind::MixedVersions, unsupported(format_args!("node {id}")));
+    for (peer, refusal) in group.peers.transport().refused_peers() {
+        let is_member = membership.nodes().any(|(_, member)| Some(member.uid.0) == peer.uid);
+        if is_member && matches!(refusal, HandshakeError::OldRelease { .. }) {
+            raise(AlarmKind::SilentMember, refusal.to_string());
+        }
     }
     if membership.get_joint_config().len() > 1 {
         let text = "a membership change is in progress; it needs quorums of the old and of the new voters";

@@ -10,6 +10,7 @@ use crate::api::alarm::{AlarmKind, LimitUsage};
 use crate::api::metrics::{CertificateUsage, Metrics};
 use crate::api::status::{MemberStatus, Members, PeerCounters, QuorumStatus, Role, Status};
 use crate::api::verification::Divergence;
+use crate::state::application::cluster_version::ClusterVersion;
 
 /// The status of a node, the latencies of its operations, and the counters of its connections.
 pub(crate) fn render(
@@ -25,6 +26,8 @@ pub(crate) fn render(
     render_status(&mut text, status);
     let help = "The cluster version. A release that does not read it cannot be a member.";
     text.single("cluster_version", "gauge", help, Some(cluster_version));
+    let help = "The newest cluster version that this node reads.";
+    text.single("cluster_version_newest", "gauge", help, Some(ClusterVersion::NEWEST.0));
     let help = "On the leader: 1 while the cluster can commit.";
     text.single("can_commit", "gauge", help, quorum.can_commit.map(u64::from));
     let help = "On the leader: 1 while the other voters could elect a leader if this one failed.";

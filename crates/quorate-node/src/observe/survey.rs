@@ -41,7 +41,10 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let followers = reports.iter().chain([&own]).filter(|report| report.node.status.role != Role::Leader);
     let conditions: BTreeMap<NodeId, HealthConditions> =
         followers.map(|report| (report.node.status.id, report.conditions.clone())).collect();
+    let versions = reports.iter().chain([&own]).map(|report| (report.node.status.id, report.version));
+    let cluster_version = group.version.status(&versions.collect());
     let (status, mut quorum) = gather(own, reports.into_iter());
+    quorum.cluster_version = cluster_version;
     // Only a leader sets `can_commit`. This node may lead without a responding quorum, and then reports the role `Candidate`.
     let has_leader =
         quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
@@ -68,7 +71,8 @@ pub(crate) fn report(group: &MainGroup) -> SurveyReply {
         members: group.leadership.members(),
         quorum,
         conditions: group.eligibility.own(),
-        program: Some(Program { build: build.unwrap_or_default().to_owned(), ..group.program.clone() }),
+        program: Program { build: build.unwrap_or_default().to_owned(), ..group.program.clone() },
+        version: Some(group.version.report()),
     }
 }
 
@@ -99,7 +103,7 @@ fn gather(own: SurveyReply, others: impl Iterator<Item = SurveyReply>) -> (Clust
         if node.status.role == Role::Leader && term < Some(node.status.term) {
             (members, quorum, term) = (known, counted, Some(node.status.term));
         }
-        programs.extend(program.map(|program| (node.status.id, program)));
+        programs.insert(node.status.id, program);
         nodes.push(node);
     }
     nodes.sort_by_key(|node| node.status.id);

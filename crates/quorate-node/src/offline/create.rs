@@ -13,7 +13,7 @@ use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::atomic_files::create_whole;
-use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::records::header::FrozenState;
@@ -96,7 +96,6 @@ fn create_in<S: StateMachine>(
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
     let mut position = AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() };
     position.extras.version = ClusterVersion::NEWEST;
-    state.follow_version(AppliedVersion::new(position.extras.version).into());
     for (identity, _) in &identities {
         let dir = member_dir(dir, identity.node_id());
         let freeze = || FrozenState::new(position.clone(), state.freeze());

@@ -266,7 +266,7 @@ fn prepare_state(
             on_disk.transact(&replicated, &std::mem::take(&mut batch), Duration::MAX).map(drop)
         })?;
         on_disk.transact(&replicated, &batch, Duration::MAX)?;
-        let position = position.with_extras(replicated.position().extras);
+        let position = position.with_extras(replicated.position().extras.continued());
         on_disk.store.restart(&position, last.index, |folder, note| folders.mark_recovered(folder, note))
     });
     let identity = copied.and_then(|()| close(stopped)).and_then(|identity| {

@@ -155,7 +155,7 @@ fn unshared<S: StateMachine>(
 
 /// Verifies a backup, or a snapshot from a data directory. Then passes the bytes that
 /// [`write_snapshot`](crate::Snapshot::write_snapshot) wrote to `read`, for example to go through a state that does not fit into
-/// memory. For a state with serde's traits, these bytes depend on the cluster version, so use [`read_backup`]. Blocks.
+/// memory. For a state with serde's traits, the format of these bytes depends on the release that wrote them, so use [`read_backup`]. Blocks.
 ///
 /// # Errors
 ///
@@ -210,7 +210,7 @@ fn restore_state(
         let place = StoreLocation { opener, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
         let sessions = position.first_sessions();
         let state = read_header::<NodeConfig>(&mut content).and_then(|_| {
-            place.create(position.with_extras(extras), sessions, |engine| {
+            place.create(position.with_extras(extras.continued()), sessions, |engine| {
                 read_all(engine, &mut BufReader::new(content))?;
                 engine.restored(last.index)
             })
@@ -270,7 +270,7 @@ pub(crate) fn begin_new_log<S: StateMachine>(
         old.tombstones.values().filter(|gone| is_member(gone.uid)).map(|gone| (gone.id, gone.clone()));
     Arc::make_mut(&mut position.members).tombstones.extend(returned);
     state.restored(last.index);
-    replicated.move_to(position.with_extras(replicated.position().extras));
+    replicated.move_to(position.with_extras(replicated.position().extras.continued()));
     Ok(last)
 }
 

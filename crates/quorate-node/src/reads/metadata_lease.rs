@@ -4,7 +4,8 @@
 //! and may be acknowledged, only once each node has applied it, or has no lease from before it (Gray and Cheriton, 1989).
 //! A fleet without tokens needs the lease too: a partitioned node cannot know whether the others have created the first token.
 //!
-//! Leases count only from cluster version 4 on. At version 3, a member of 0.1.4 acknowledges a change without waiting for them.
+//! Leases count only from cluster version 4 on. Until the leader has raised version 3, a member of the previous release
+//! acknowledges a change without waiting for them.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -35,7 +35,7 @@ use self::backing::log_only::LogOnly;
 use self::snapshots::NodeSnapshots;
 use crate::api::error::{StartError, StopReason};
 use crate::api::time::Time;
-use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, invalid};
 #[cfg(feature = "testing")]
 use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
@@ -65,8 +65,6 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) application: Arc<dyn UntypedStateMachine>,
     pub(crate) backing: Backing,
     position: RwLock<AppliedPosition<C>>,
-    /// A copy of the version in `position`.
-    pub(crate) version: Arc<AppliedVersion>,
     /// The latest requests of callers. Only the task that applies entries changes them.
     sessions: Mutex<ClientSessions>,
     /// The last entry that was applied.
@@ -159,16 +157,12 @@ impl<C: NodeTypes> ReplicatedState<C> {
         backing: Backing,
         sessions: Sessions<SessionReply>,
     ) -> Arc<Self> {
-        let version = Arc::new(AppliedVersion::new(position.extras.version));
-        application.follow_version(version.clone());
-
         let applied = position.applied.clone();
         let next_index = applied.as_ref().map_or(0, |last| last.index.saturating_add(1));
         Arc::new(Self {
             application,
             backing,
             position: RwLock::new(position),
-            version,
             sessions: Mutex::new(sessions.into()),
             loaded: AtomicU64::new(index_of(applied.as_ref())),
             applied: watch::Sender::new(applied),
@@ -408,7 +402,6 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     fn set(&self, applying: Applying<'_>, position: AppliedPosition<C>, sessions: Sessions<SessionReply>) {
         let applied = position.applied.clone();
-        self.version.set(position.extras.version);
         *self.position.write() = position;
         *self.sessions.lock() = sessions.into();
         applying.replaced(applied.as_ref().map(|last| last.index));
@@ -570,13 +563,17 @@ mod tests {
 
     #[test]
     fn snapshots_of_every_version_are_read() {
+        let headless = |replicated: &ReplicatedState, sum| {
+            golden_tests::with_headless_state(&snapshot(replicated), &Sum(sum))
+        };
         let requested = used();
         apply(&requested, repeated(6, 10, None)).unwrap();
-        let plain = [("snapshot", snapshot(&used())), ("snapshot-with-request", snapshot(&requested))];
+        let plain =
+            [("snapshot", headless(&used(), 12)), ("snapshot-with-request", headless(&requested, 22))];
         set(&requested, 7, &settings());
-        let with_settings = snapshot(&requested);
+        let with_settings = headless(&requested, 22);
         requested.move_to(requested.position().with_extras(golden_tests::used_extras()));
-        let timed = snapshot(&requested);
+        let timed = headless(&requested, 22);
         assert_eq!(read_header::<NodeConfig>(&mut timed.as_slice()).unwrap(), requested.position());
         for (version, written) in [
             (SNAPSHOT_FORMAT_PLAIN, plain.to_vec()),

@@ -14,7 +14,6 @@ use quorate::sessions::Sessions;
 use quorate::vote::leader_id_adv::LeaderId;
 
 use crate::api::member::Uid;
-use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{ApplyReply, LogCommand};
 use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::application::store::{StoreOpener, UntypedStoreOpener};
@@ -59,9 +58,9 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
         let open = open.clone();
         StoreOpener::new(move |folder: &Path| open(folder))
     };
-    let commands = commands.into_iter().map(|command| {
-        LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, ClusterVersion::NEWEST, usize::MAX)
-    });
+    let commands = commands
+        .into_iter()
+        .map(|command| LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, usize::MAX));
     check(&opener, commands, digest::<Disk<S>>)
 }
 

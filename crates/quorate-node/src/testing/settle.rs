@@ -8,7 +8,6 @@ use super::{ClusterKind, TestCluster, TestFailure};
 use crate::api::error::StopReason;
 use crate::api::member::NodeId;
 use crate::fleet::GroupId;
-use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::application::serde_snapshot::in_memory;
 use crate::state::application::state_machine::StateMachine;
 
@@ -169,9 +168,8 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
         compare: Compare<'_, S>,
     ) -> Result<(), TestFailure> {
         let mut snapshot = Vec::new();
-        let version = AppliedVersion::new(ClusterVersion::NEWEST);
         let written = self.read_stale_in(group, id, |state| {
-            S::write_snapshot_streamed(state.freeze(), &mut snapshot, &in_memory, Some(&version))
+            S::write_snapshot_streamed(state.freeze(), &mut snapshot, &in_memory)
         });
 
         let source = StateSource::Snapshot(&snapshot);

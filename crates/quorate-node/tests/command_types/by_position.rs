@@ -1,13 +1,14 @@
 //! Data by position, and the data of release 0.1.3.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io;
 use std::marker::PhantomData;
 use std::net::IpAddr;
 
 use quorate_host::fs;
 use quorate_node::errors::NotAccepted;
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{Format, Node, NodeId, StateMachine};
+use quorate_node::{Format, Node, NodeId, Snapshot, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -59,9 +60,52 @@ impl<C: Data, const JSON: bool> StateMachine for Silent<C, JSON> {
     fn apply(&mut self, _: u64, _: C) {}
 }
 
+/// A bank whose snapshots have no header, as those of 0.1.3. An application's own call of `write_snapshot` still writes these.
+struct Headless(Bank);
+
+impl StateMachine for Headless {
+    type Command = Order;
+    type Response = Verdict;
+    const BY_POSITION: bool = true;
+
+    fn apply(&mut self, index: u64, order: Order) -> Verdict {
+        self.0.apply(index, order)
+    }
+}
+
+impl Snapshot for Headless {
+    type Frozen = Bank;
+    const IS_CANONICAL: bool = Bank::IS_CANONICAL;
+    const DIGEST_VERSION: u32 = Bank::DIGEST_VERSION;
+
+    fn freeze(&self) -> Bank {
+        self.0.clone()
+    }
+
+    fn write_snapshot(frozen: Bank, out: &mut dyn io::Write) -> io::Result<()> {
+        Bank::write_snapshot(frozen, out)
+    }
+
+    fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
+        self.0.read_snapshot(input).map(Self)
+    }
+
+    fn write_compared(frozen: Bank, out: &mut dyn io::Write) -> io::Result<()> {
+        Bank::write_compared(frozen, out)
+    }
+
+    fn compared_version() -> u64 {
+        Bank::compared_version()
+    }
+
+    fn field_digests(frozen: Bank) -> Option<quorate_codec::Outline> {
+        Bank::field_digests(frozen)
+    }
+}
+
 /// Leaves node 1 with the files of 0.1.3, and these commands in its log.
 async fn released(place: &Place, orders: &[Order], takes_snapshot: bool) {
-    let node = place.builder(1).bootstrap().begin_as_upgraded().start(Bank::default()).await.unwrap();
+    let node = place.builder(1).bootstrap().start(Headless(Bank::default())).await.unwrap();
     for order in orders {
         node.propose(order.clone()).await.unwrap();
     }
@@ -91,7 +135,7 @@ fn leave_released_fleet(place: &Place) {
 
 /// Stops three voters, leaves them with records of 0.1.3, and starts nodes 2 and 3 with this state.
 async fn upgrade_two_of_three<S: StateMachine + Clone>(place: &Place, state: S) -> [Node<S>; 2] {
-    let first = place.builder(1).bootstrap().begin_as_upgraded().start(Bank::default()).await.unwrap();
+    let first = place.builder(1).bootstrap().start(Bank::default()).await.unwrap();
     let join = |id| place.builder(id).join(place.addr(1)).start(Bank::default());
     let nodes = [first, join(2).await.unwrap(), join(3).await.unwrap()];
     World::pass(SECONDS).await;
@@ -162,8 +206,12 @@ async fn a_released_state_by_position_is_not_misread() {
     fs::write(&file, BACKUP).unwrap();
     assert_refused(quorate_node::recovery::restore(&file, place.dir(2), 2, SwappedBank::default()), cause);
     quorate_node::recovery::restore(&file, place.dir(2), 2, Bank::default()).unwrap();
-    assert_refused(place.builder(2).start(SwappedBank::default()).await, cause);
+    // The restore has written the state with its names.
+    let swapped = place.builder(2).start(SwappedBank::default()).await.unwrap();
+    assert_eq!(swapped.read(|bank| (bank.assets, bank.debts)).await, Ok((100, 7)));
+    swapped.shutdown().await;
     let node = place.builder(2).start(Bank::default()).await.unwrap();
+    assert_eq!(node.cluster_version(), 5, "the restore has raised version 3");
     assert_eq!(node.read(|bank| (bank.assets, bank.debts)).await, Ok((100, 7)));
     node.propose(Order::Add(1)).await.unwrap();
     node.shutdown().await;
@@ -290,7 +338,7 @@ async fn a_released_response_to_a_key_is_not_misread() {
 async fn the_replay_of_a_fleet_checks_released_positions() {
     use quorate_node::fleet::{Fleet, Placement, replay};
     let place = Place::new();
-    let builder = place.builder(1).bootstrap().begin_as_upgraded();
+    let builder = place.builder(1).bootstrap();
     let fleet = Fleet::start(builder, |_| Silent::<Order>(PhantomData)).await.unwrap();
     fleet.create(1, Placement::voters([1])).await.unwrap().propose(Order::Sub(1)).await.unwrap();
     fleet.shutdown().await;
@@ -324,33 +372,10 @@ async fn a_request_id_with_other_bytes_is_refused_and_a_retry_is_not() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_response_that_normalizes_does_not_end_the_way_back() {
-    types! { #[serde(from = "String")] struct Mail(String); struct Mails; }
-    impl From<String> for Mail {
-        fn from(text: String) -> Self {
-            Self(text.to_lowercase())
-        }
-    }
-    impl StateMachine for Mails {
-        type Command = String;
-        type Response = Mail;
-
-        fn apply(&mut self, _: u64, text: String) -> Mail {
-            Mail(text)
-        }
-    }
-    let place = Place::new();
-    let node = place.builder(1).bootstrap().begin_as_upgraded().start(Mails).await.unwrap();
-    assert_refused(node.propose("Ann".into()).await, "does not read back");
-    World::pass(SECONDS).await;
-    assert_eq!(node.cluster_version(), 3);
-}
-
-#[tokio::test(crate = "world")]
 async fn the_recovery_of_a_fleet_checks_released_positions() {
     use quorate_node::fleet::{Fleet, Placement, recover};
     let (place, state) = (Place::new(), |_| Silent::<Order>(PhantomData));
-    let one = Fleet::start(place.builder(1).bootstrap().begin_as_upgraded(), state).await.unwrap();
+    let one = Fleet::start(place.builder(1).bootstrap(), state).await.unwrap();
     let two = Fleet::start(place.builder(2).join(place.addr(1)), state).await.unwrap();
     for group in 1..=4 {
         one.create(group, Placement::voters([1, 2])).await.unwrap();
@@ -394,7 +419,7 @@ async fn moved_fields_of_a_state_without_a_released_record_raise_an_alarm() {
     bank!(Reordered Verdict);
     let place = Place::new();
     let bank = Bank { assets: 100, debts: 7, pairs: [((1, 2), 3)].into() };
-    let node = place.builder(1).bootstrap().begin_as_upgraded().start(bank).await.unwrap();
+    let node = place.builder(1).bootstrap().start(Headless(bank)).await.unwrap();
     node.propose(Order::Add(1)).await.unwrap();
     node.snapshot().await.unwrap();
     node.shutdown().await;

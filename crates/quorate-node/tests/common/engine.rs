@@ -382,6 +382,7 @@ impl DiskStateMachine for StoredMap {
     type Command = Change;
     type Response = u64;
     type View = Box<dyn Fn() -> Map + Send>;
+    const USES_HOST_FILES: bool = true;
 
     const USES_TIME: bool = true;
 

@@ -10,6 +10,7 @@ use quorate_node::Snapshot;
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::encodings::as_tuple;
 
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const DISK_BYTES: u64 = 32 * MIB;
@@ -369,17 +370,17 @@ async fn a_serde_snapshot_for_the_application_needs_no_disk() {
     assert_eq!(disk(&place, 1).changes(), changes);
 }
 
-/// Its spool is six times its snapshot: JSON escapes the text, and then fails at the map. An ordinary spool would not do, because the
-/// simulated disk does not count a file without a name.
+/// Its spool is six times its snapshot: the named encoding does not read the pair back, and JSON escapes the text, and then fails at the
+/// map. An ordinary spool would not do, because the simulated disk does not count a file without a name.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct LargeSpool(String, BTreeMap<(), ()>);
+struct LargeSpool(String, BTreeMap<(), ()>, #[serde(deserialize_with = "as_tuple")] std::time::Duration);
 
 impl StateMachine for LargeSpool {
     type Command = usize;
     type Response = ();
 
     fn apply(&mut self, _index: u64, bytes: usize) {
-        *self = Self("\u{1}".repeat(bytes), [((), ())].into());
+        *self = Self("\u{1}".repeat(bytes), [((), ())].into(), std::time::Duration::ZERO);
     }
 }
 
@@ -389,7 +390,7 @@ async fn a_single_node_takes_a_serde_snapshot_under_a_quota_that_its_spool_would
     let folder = place.dir(1).join("snapshots");
     world::machine().mount(&folder).unwrap();
     let builder = place.builder(1).bootstrap().verify_every(None);
-    let node = within(builder.begin_as_upgraded().start(LargeSpool::default())).await.unwrap();
+    let node = within(builder.start(LargeSpool::default())).await.unwrap();
     node.propose(1 << 20).await.unwrap();
     world::machine().disk(&folder).set_quota(3 * MIB);
     // The first attempt discovers the quota.
@@ -404,7 +405,7 @@ async fn a_group_takes_a_serde_snapshot_under_a_quota_that_its_spool_would_excee
     let (disk, builder) =
         (disk(&place, 1), place.builder(1).bootstrap().snapshot_every(8).verify_every(None));
     disk.set_capacity(Some(DISK_BYTES));
-    let fleet = within(Fleet::start(builder.begin_as_upgraded(), |_| LargeSpool::default())).await.unwrap();
+    let fleet = within(Fleet::start(builder, |_| LargeSpool::default())).await.unwrap();
     let group = fleet.create(1, Placement::voters([1])).await.unwrap();
     pass(1).await;
     disk.set_quota(DISK_BYTES - disk.free().unwrap() + 3 * MIB);

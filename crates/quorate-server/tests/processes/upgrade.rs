@@ -29,9 +29,9 @@ const SEGMENT_SIZE_AT: usize = 64;
 /// restarted node by node with the same program.
 const OLDER: &str = "QUORATE_OLDER_SERVER";
 
-/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither.
-const OLDER_CLUSTER_VERSION: u32 = 4;
-const CLUSTER_VERSION: u32 = 5;
+/// The versions of a cluster that the last release creates, and that this build creates. An upgrade changes neither in its first hour.
+const OLDER_CLUSTER_VERSION: u32 = 5;
+const CLUSTER_VERSION: u32 = 6;
 
 /// Snapshots are frequent and replace the whole log, so that a restarted node needs one from another node, and both
 /// builds read snapshots of the other.
@@ -61,6 +61,12 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
         assert_eq!(cluster.server(id).client().renew_lease(lease).await, Ok(true));
         replace(&mut cluster, id, Path::new(PROGRAM)).await;
         shows_mixed_versions(cluster.server(id), reads_less && id < 3).await;
+        if is_other && id < 3 {
+            let server = &*cluster.server(id);
+            let quorum = async || send(server, "GET /v1/quorum", ("accept", "*/*"), "").await;
+            let obstacle = format!(r#""raise":{{"waits_for":"upgrade","node":{}}}"#, id + 1);
+            until("the raise waits for an upgrade", async || quorum().await.contains(&obstacle)).await;
+        }
         // Both builds honour idempotency keys, so the cluster does at each step.
         let (server, key) = (&*cluster.server(id), id.to_string());
         let grant = || send(server, "POST /v1/leases", ("idempotency-key", &key), r#"{"ttl_ms":3600000}"#);
@@ -74,6 +80,10 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
         has_cluster_version(cluster.server(id), cluster_version).await;
         writer.compare(cluster.server(id)).await;
     }
+    if is_other {
+        cluster.server(1).says("It rises to 6 in ").await;
+    }
+
     // No new format was used, so the way back is open.
     for id in 1..=3 {
         replace(&mut cluster, id, &older).await;
@@ -81,7 +91,41 @@ async fn a_cluster_is_upgraded_node_by_node_and_back() {
     for id in 1..=3 {
         writer.compare(cluster.server(id)).await;
     }
+
+    for id in 1..=3 {
+        replace(&mut cluster, id, Path::new(PROGRAM)).await;
+    }
+    let raise = async || {
+        let answer = send(&cluster.servers[0], "POST /v1/admin/raise-version", ("accept", "*/*"), "").await;
+        answer.contains(r#""ok":true"#)
+    };
+    until("the raise", raise).await;
+    // Node 3 has the raise in its log or in a snapshot, and node 2 in a snapshot.
+    for id in [3, 2] {
+        let server = cluster.server(id);
+        has_cluster_version(server, CLUSTER_VERSION).await;
+        if id == 2 {
+            server.ok(&["snapshot"]).await;
+        }
+        if is_other {
+            refuses_data(server, &older).await;
+        }
+        writer.compare(server).await;
+    }
     writer.check(cluster.server(1)).await;
+}
+
+/// Checks that an older program stops at the data of a node, and names its own version. Then starts the node again.
+async fn refuses_data(server: &mut Server, older: &Path) {
+    assert_eq!(server.terminate().await, Some(0));
+    server.program = older.to_owned();
+    let output = server.run().await;
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("reads up to"), "{said}");
+
+    server.program = PROGRAM.into();
+    server.start();
+    server.caught_up().await;
 }
 
 /// The older program. If none is set, prints that the calling test checks no upgrade.
@@ -98,10 +142,14 @@ fn older_program() -> Option<PathBuf> {
     older
 }
 
+/// Waits until a node has applied this version.
 async fn has_cluster_version(server: &Server, version: u32) {
-    let metrics = send(server, "GET /metrics", ("accept", "text/plain"), "").await;
-    let metric = metrics.lines().find(|line| line.starts_with("quorate_cluster_version")).unwrap();
-    assert!(metric.ends_with(&format!(" {version}")), "{metric}");
+    let has_version = async || {
+        let metrics = send(server, "GET /metrics", ("accept", "text/plain"), "").await;
+        let metric = metrics.lines().find(|line| line.starts_with("quorate_cluster_version")).unwrap();
+        metric.ends_with(&format!(" {version}"))
+    };
+    until("the cluster version", has_version).await;
 }
 
 /// Waits until a node raises the alarm about members with different versions, or ends it.
@@ -213,6 +261,8 @@ async fn the_data_of_the_first_version_is_read() {
                 page.entries.into_iter().map(|pair| (pair.key, pair.value.text.unwrap())).collect();
             let written = (1..=90).map(|number| (format!("key{number}"), format!("value{number}")));
             assert_eq!(found, written.collect());
+            // The third voter is down, which does not delay the raise of version 3.
+            has_cluster_version(server, OLDER_CLUSTER_VERSION).await;
         }
         servers[0].ok(&["snapshot"]).await;
         for server in &mut servers {
@@ -307,24 +357,13 @@ struct Golden {
     release: &'static str,
     /// Whether the deletions by prefix had idempotency keys, and the leases count for the share of the token.
     has_keys_and_shares: bool,
-    cluster_version: u32,
     /// The two prefixes of the keys, each with the id of its lease.
     parts: [(&'static str, u64); 2],
 }
 
 const GOLDEN: [Golden; 4] = [
-    Golden {
-        release: "0.1.2",
-        has_keys_and_shares: false,
-        cluster_version: 3,
-        parts: [("early", 6), ("late", 17)],
-    },
-    Golden {
-        release: "0.1.3",
-        has_keys_and_shares: true,
-        cluster_version: 3,
-        parts: [("early", 6), ("late", 17)],
-    },
+    Golden { release: "0.1.2", has_keys_and_shares: false, parts: [("early", 6), ("late", 17)] },
+    Golden { release: "0.1.3", has_keys_and_shares: true, parts: [("early", 6), ("late", 17)] },
     GOLDEN_0_1_4,
     GOLDEN_0_1_5,
 ];
@@ -333,20 +372,12 @@ const GOLDEN: [Golden; 4] = [
 /// segment. The golden file keeps 8 KiB of the stale records after the end of the log. This release also wrote a dump.
 ///
 /// The server stores its commands by position. `quorate-node` has golden data with values by name.
-const GOLDEN_0_1_4: Golden = Golden {
-    release: "0.1.4",
-    has_keys_and_shares: true,
-    cluster_version: 4,
-    parts: [("early", 224), ("late", 235)],
-};
+const GOLDEN_0_1_4: Golden =
+    Golden { release: "0.1.4", has_keys_and_shares: true, parts: [("early", 224), ("late", 235)] };
 
 /// This release also wrote a dump, and the clusters with a quorum rule in the folders `rule-*`.
-const GOLDEN_0_1_5: Golden = Golden {
-    release: "0.1.5",
-    has_keys_and_shares: true,
-    cluster_version: 5,
-    parts: [("early", 7), ("late", 18)],
-};
+const GOLDEN_0_1_5: Golden =
+    Golden { release: "0.1.5", has_keys_and_shares: true, parts: [("early", 7), ("late", 18)] };
 
 impl Golden {
     fn path(&self, name: &str) -> PathBuf {
@@ -397,7 +428,7 @@ async fn has_the_state_of(golden: &Golden, server: &Server, token: &str) {
         }
     }
     assert_eq!(found.collect::<Vec<_>>(), expected);
-    has_cluster_version(server, golden.cluster_version).await;
+    has_cluster_version(server, OLDER_CLUSTER_VERSION).await;
     // A dump leaves out the keys that expire.
     let dump = server.ok(&["dump", "--token-file", token]).await;
     let permanent: Vec<_> =

@@ -183,7 +183,7 @@ pub(super) fn print_status(reply: &GroupsReply) -> Result<(), Failure> {
         let counts =
             [status.replicas, status.leading, status.without_leader, status.moving, status.ill_count];
         let numbers = counts.map(|count| Some(count as u64)).into_iter();
-        let numbers = numbers.chain([Some(status.log_bytes), status.data_bytes]);
+        let numbers = numbers.chain([Some(status.log_bytes), Some(status.data_bytes)]);
         let cells = numbers.map(|number| number.map_or_else(|| "-".to_owned(), thousands));
         [node.to_string()].into_iter().chain(cells).collect()
     };

@@ -236,4 +236,28 @@ fn an_upgrade_is_no_fault_and_names_the_program_of_each_node() {
     assert_eq!(Cluster::new().programs(json!({ "1": mail("2.0", "a") })).problems(), [""; 0]);
     let unnamed = json!({ "1": mail("", "0123456789"), "2": mail("", "b"), "3": mail("", "b") });
     assert!(Cluster::new().programs(unnamed).problems()[0].contains("Node 1 runs mail build 01234567."));
+
+    let old = Cluster::new().alarm(1, "silent_member", "node 3 runs an old release");
+    assert_eq!(old.problems(), ["!Node 3 runs an old release"]);
+}
+
+#[test]
+fn a_cluster_version_that_has_not_risen_says_what_it_waits_for() {
+    let notes = |raise: Value| {
+        let mut cluster = Cluster::new();
+        let version = json!({ "current": 5, "newest": 6, "raise": raise });
+        cluster.quorum.cluster_version = serde_json::from_value(version).unwrap();
+        cluster.problems()
+    };
+    assert_eq!(notes(Value::Null), [""; 0]);
+    for (raise, text) in [
+        (json!({ "waits_for": "time", "seconds": 2521 }), "It rises to 6 in 43 minutes,"),
+        (json!({ "waits_for": "time", "seconds": 0 }), "It rises to 6 within a minute,"),
+        (json!({ "waits_for": "operator", "node": 2 }), "Node 2 holds it."),
+        (json!({ "waits_for": "upgrade", "node": 2 }), "waits for that of node 2."),
+        (json!({ "waits_for": "response", "node": 2 }), "waits for node 2."),
+    ] {
+        let [note] = notes(raise).try_into().unwrap();
+        assert!(note.starts_with("The cluster version is 5. ") && note.contains(text), "{note}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Queries and answers as members relay them, in JSON.
 //!
-//! A value in the named encoding is in the field `named`, in base64. The field for JSON is missing then, so that a member with 0.1.4
-//! refuses the message.
+//! A value in the named encoding is in the field `named`, in base64. The field for JSON is missing then, so that no reader takes it for
+//! null.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

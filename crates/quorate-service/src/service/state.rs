@@ -103,7 +103,7 @@ fn respond(
 ) -> Result<Response, ApiError> {
     if body.form == Form::Named && !accepts_named {
         let error = "JSON cannot hold the answer, which has a value such as infinity or `Some(None)`; change its type, or use \
-            `quorate_service::Client` of release 0.1.5 or later";
+            `quorate_service::Client`";
         return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not_json", error));
     }
     let mut response = ([(header::CONTENT_TYPE, body.content_type())], body.bytes).into_response();

@@ -15,7 +15,7 @@ use crate::http::error::ApiError;
 /// The first bytes of the replicated metadata, with the version of its format.
 const MARK: &[u8] = b"tokens\x01";
 
-/// The same while a token has a prefix. Release 0.1.2 would ignore that, and let the token do everything. It admits no client instead.
+/// The same while a token has a prefix. A release without prefixes would ignore that, and let the token do everything. It admits no client instead.
 const MARK_WITH_PREFIXES: &[u8] = b"tokens\x02";
 
 /// Maximum number of tokens. They fit into the replicated metadata.

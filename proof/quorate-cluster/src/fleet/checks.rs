@@ -96,8 +96,7 @@ impl Play<'_> {
             };
             let node =
                 pick(&mut self.random, &callers.iter().copied().filter(is_healthy).collect::<Vec<_>>());
-            let must_accept = node != 0 && !self.may_await_release(node, &self.load(group));
-            if must_accept && placements.iter().chain(reachable).all(has_majority) {
+            if node != 0 && placements.iter().chain(reachable).all(has_majority) {
                 let target = moves.last().filter(|last| last.nodes().all(|at| is_healthy(&at)));
                 // A node that reaches only some of the others may go on leading the group or the catalog. A move needs both leaders.
                 let mut nodes = placements.iter().chain(&moves).flat_map(Placement::nodes);

@@ -11,7 +11,7 @@ use quorate_node::fleet::{GroupError, GroupId, GroupSnapshot, Placement};
 use quorate_node::membership::MembershipError;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::divergence::application::{Mark, release_of};
+use crate::divergence::application::Mark;
 use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::ledger::{Command, Ledger, Load};
 use crate::fleet::model::{Before, Change, View};
@@ -95,8 +95,6 @@ impl Clients {
             let has_replica =
                 fleet.placement(group).is_some_and(|placed| placed.nodes().any(|at| machine_of(at) == node));
             let is_added = load == Load::Marked(Mark::Added);
-            let variant = (id_of(node), std::mem::discriminant(&load));
-            let is_first_use = is_first_use(node, &load);
             let command = Command { group, id: before.id, load };
             // On slow disks, a commit takes longer than the usual timeout.
             let within = REQUEST_TIMEOUT.max(record::faults(|faults| faults.longest_sync()) * 4);
@@ -106,7 +104,6 @@ impl Clients {
             match &result {
                 Ok(view) => {
                     record::check(|model| model.acknowledged(&before, *view));
-                    record::with(|record| record.used_variants.insert(variant));
                     count("commands acknowledged", 1);
                     count("commands acknowledged without a replica", (!has_replica).into());
                     let others = clients.ids().into_iter().filter(|at| echoes && *at != node);
@@ -116,11 +113,7 @@ impl Clients {
                 Err(error) => {
                     record::check(|model| model.refused(&before, &error.to_string()));
                     count("commands refused", 1);
-                    // By position, the first use of any variant is refused while no member of another release answers.
-                    let is_by_position = record::with(|record| record.versions.is_upgraded);
-                    let may_be_too_new =
-                        is_added || is_by_position && is_first_use && names_other_release(error, node);
-                    if !may_be_too_new {
+                    if !is_added {
                         failed(&before, error);
                     }
                 }
@@ -225,16 +218,6 @@ async fn change_on(fleet: &AnyFleet, group: GroupId, change: Change, index: u64)
     }
     result.iter().for_each(|()| count(event, 1));
     result.inspect_err(|error| failed(&before, error))
-}
-
-/// Whether a node has acknowledged no command of this variant yet.
-pub(crate) fn is_first_use(node: Machine, load: &Load) -> bool {
-    let variant = (id_of(node), std::mem::discriminant(load));
-    record::with(|record| !record.used_variants.contains(&variant))
-}
-
-fn names_other_release(error: &GroupError, node: Machine) -> bool {
-    matches!(error, GroupError::TooNew { member, .. } if release_of(machine_of(*member)) != release_of(node))
 }
 
 fn failed(before: &Before, error: &GroupError) {

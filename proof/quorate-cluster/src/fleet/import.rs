@@ -115,8 +115,7 @@ impl Play<'_> {
         let process = machine.start();
         let taken = process.run(async move {
             let (group, builder) = (IMPORTED.start, Node::builder(1, DATA, listen_addr(ARCHIVE)));
-            let node =
-                builder.insecure_peers().begin_as_upgraded().bootstrap().start(Ledger::new(group)).await?;
+            let node = builder.insecure_peers().bootstrap().start(Ledger::new(group)).await?;
             node.propose(Command { group, id: 0, load: Load::Ticket }).await?;
             machine.set_wall_clock_offset(0);
             sleep(LIFETIME).await;

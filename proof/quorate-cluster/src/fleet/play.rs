@@ -25,6 +25,7 @@ use crate::fleet::model::Change;
 use crate::fleet::on_disk::is_on_disk;
 use crate::fleet::program::Machine;
 use crate::fleet::record::{self, count};
+use crate::fleet::version::Versions;
 use crate::promise::{Promise, Trouble, Verdict, Violation, ensure};
 use crate::simulation::events::{self, note};
 
@@ -60,7 +61,7 @@ pub(crate) fn simulate(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
     let (world, is_busy) = (Rc::new(World::new(seed)), Cell::new(false));
     world.set_build_id(crate::divergence::application::release);
     record::with(|record| record.world = Rc::downgrade(&world));
-    record::with(|record| record.versions.is_upgraded = acts.has(&[Verb::RaiseVersion]));
+    record::with(|record| record.versions = Versions::new(acts.has(&[Verb::RaiseVersion, Verb::AwaitRaise])));
     world.block_on(async {
         let mut random = Random::new(!seed);
         let cluster = Cluster::new(&world, &mut random, acts.has(&divergence::VERBS));
@@ -232,6 +233,7 @@ impl Play<'_> {
             Verb::Balanced => self.balanced().await?,
             Verb::Serve => self.serve(first).await?,
             Verb::RaiseVersion => self.raise_version(first).await?,
+            Verb::AwaitRaise => self.await_raise().await?,
             Verb::Prompt => self.prompt().await?,
             Verb::Check => self.check().await?,
             _ if verb.is_interruption() => self.interrupt(act).await?,
@@ -300,7 +302,7 @@ impl Play<'_> {
         })
     }
 
-    async fn rest(&mut self) {
+    pub(crate) async fn rest(&mut self) {
         self.is_busy.set(false);
         sleep(Duration::from_millis(700)).await;
         for node in self.cluster.healthy() {

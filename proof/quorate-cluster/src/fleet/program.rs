@@ -84,7 +84,7 @@ impl Program {
         };
         let builder = if self.verifies_often { builder.verify_every(Some(VERIFY_EVERY)) } else { builder };
         let builder =
-            if versions(|versions| versions.is_upgraded) { builder.begin_as_upgraded() } else { builder };
+            if versions(|versions| versions.is_held) { builder.hold_cluster_version() } else { builder };
         let builder = if self.has_tls { builder.tls(tls_files()) } else { builder.insecure_peers() };
         let builder = if members.is_empty() { builder.bootstrap() } else { builder };
         let votes = self.last_voter.is_none_or(|last| machine <= last);

@@ -35,9 +35,6 @@ impl Play<'_> {
 
     async fn progress_of(&self, group: GroupId, placed: &Placement) -> Verdict {
         let healthy = Vec::from_iter(&placed.voters & &self.cluster.healthy());
-        if healthy.iter().any(|node| self.may_await_release(*node, &Load::Passing(String::new()))) {
-            return Ok(());
-        }
         let working = in_working_quorum(&healthy, is_broken, |some| some.len() * 2 > placed.voters.len());
         let term_to_keep = self.term_to_keep(group, placed, &working).await;
         let commits = async || self.commits(group, placed, &working).await;

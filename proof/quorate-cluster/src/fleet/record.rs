@@ -1,8 +1,7 @@
 //! What the machines of a run tell the checker. A run has one thread, so this is the same for all of them.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::mem::Discriminant;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Weak;
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use quorate_node::fleet::GroupId;
 use quorate_node::testing::World;
 
 use crate::faults::Faults;
-use crate::fleet::ledger::Load;
 use crate::fleet::model::Model;
 use crate::fleet::on_disk::Engines;
 use crate::fleet::program::Machine;
@@ -36,8 +34,6 @@ pub(crate) struct Record {
     pub(crate) renamed: BTreeSet<Machine>,
     /// The victims of `fail-in-turn`, until the faults end.
     pub(crate) failed: BTreeSet<Machine>,
-    /// The variants of the commands that each node has acknowledged.
-    pub(crate) used_variants: HashSet<(NodeId, Discriminant<Load>)>,
     pub(crate) faults: Faults,
     pub(crate) engines: Engines,
     pub(crate) skips: Skips,

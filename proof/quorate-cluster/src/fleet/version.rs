@@ -1,26 +1,38 @@
-//! The cluster version: it rises only on request, only if all members run, and never falls.
+//! The cluster version: it rises only on request or an hour after the hold has ended, only if all members run, and never falls.
 
-use crate::divergence::application::release_of;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
 use crate::fleet::checks::{answer, unless, until};
-use crate::fleet::clients::is_first_use;
-use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
 use crate::fleet::program::Machine;
-use crate::fleet::progress::is_broken;
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, ensure};
 
 /// The version of an upgraded cluster before the raise.
-const PREVIOUS: u32 = 3;
+const PREVIOUS: u32 = 5;
+/// Time from the last start of a member to the automatic raise.
+const RAISE_DELAY: Duration = Duration::from_secs(3600);
+/// Maximum difference from that time. Clocks drift, and the leader asks the members once a minute.
+const TOLERANCE: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(crate) struct Versions {
     /// Whether the cluster begins with the previous version.
-    pub(crate) is_upgraded: bool,
-    /// Whether a raise was requested. One that has failed may still reach a leader.
+    is_upgraded: bool,
+    /// Whether a node that starts now holds the version.
+    pub(crate) is_held: bool,
+    /// Whether a raise was requested, or is due. One that has failed may still reach a leader.
     is_requested: bool,
     /// Whether a raise was acknowledged, or a node has shown it.
     is_raised: bool,
+}
+
+impl Versions {
+    pub(crate) fn new(is_upgraded: bool) -> Self {
+        Self { is_upgraded, is_held: is_upgraded, ..Self::default() }
+    }
 }
 
 impl Play<'_> {
@@ -44,14 +56,25 @@ impl Play<'_> {
         ensure(is_right, Promise::Version, || format!("{raised:?}, and the stopped member is {down:?}"))
     }
 
-    /// Whether a node may refuse a command until a member of another release returns. By position, the first use of a variant needs each release.
-    pub(crate) fn may_await_release(&self, node: Machine, load: &Load) -> bool {
-        let is_by_position = versions(|versions| versions.is_upgraded && !versions.is_raised);
-        let is_linked = |id: Machine| !self.cluster.is_cut(node, id) && !is_broken(node, id);
-        let answers = |id: &Machine| *id == node || self.cluster.can_answer(*id) && is_linked(*id);
-        let present = Vec::from_iter(self.cluster.ids().into_iter().filter(answers).map(release_of));
-        let is_absent = |member| !present.contains(&release_of(member));
-        is_by_position && is_first_use(node, load) && self.cluster.ids().into_iter().any(is_absent)
+    /// Restarts all nodes without the hold, and lets the hour pass.
+    pub(crate) async fn await_raise(&mut self) -> Verdict {
+        versions(|versions| versions.is_held = false);
+        self.roll(false).await?;
+        self.rest().await;
+        if versions(|versions| versions.is_raised) {
+            return Ok(());
+        }
+
+        let last_start = record::with(|record| record.skips.starts.values().max().copied());
+        let early = last_start.unwrap_or_default() + RAISE_DELAY - TOLERANCE;
+        sleep(early.saturating_sub(record::elapsed())).await;
+        self.check_version().await?;
+
+        versions(|versions| versions.is_requested = true);
+        sleep(2 * TOLERANCE).await;
+        versions(|versions| versions.is_raised = true);
+        count("automatic raises", 1);
+        self.check_version().await
     }
 
     pub(crate) async fn check_version(&self) -> Verdict {

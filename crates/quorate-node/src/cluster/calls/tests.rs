@@ -42,7 +42,6 @@ fn topics_keep_their_kind_route_and_access() {
         pin_topic::<History>(110, Route::Bulk, TopicAccess::Members),
         pin_topic::<Version>(111, Route::Bulk, TopicAccess::Public),
         pin_topic::<Examples>(112, Route::Bulk, TopicAccess::Public),
-        pin_topic::<Probe>(113, Route::Bulk, TopicAccess::Public),
         pin_topic::<Link>(114, Route::NewConnection, TopicAccess::Members),
         pin_topic::<LinkedVoters>(115, Route::Control, TopicAccess::Members),
         pin_topic::<CommitObstacle>(116, Route::Bulk, TopicAccess::Members),
@@ -56,7 +55,7 @@ fn topics_keep_their_kind_route_and_access() {
 
     let known: Vec<u32> = (0..1000).filter(|kind| Topic::of_kind(*kind).is_some()).collect();
     assert_eq!(known, pinned, "each topic must be pinned");
-    for reserved in [CALL_KIND, 105, 109] {
+    for reserved in [CALL_KIND, 105, 109, 113] {
         assert_eq!(Topic::of_kind(reserved), None);
     }
 }

@@ -15,7 +15,6 @@ use crate::fleet::model::error::GroupError;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::node::untyped::UntypedNode;
 use crate::reads::shared_rounds::SharedRounds;
-use crate::state::application::cluster_version::RAISE_REMEDY;
 use crate::state::application::command::LogCommand;
 
 /// Difference between the times of two clusters from which a restore warns.
@@ -79,12 +78,6 @@ impl CommandPreparer {
     ) -> Result<Option<Time>, GroupError> {
         if state.header().extras.is_none() {
             return Ok(None);
-        }
-        if !self.node.local.state().version.has_names()
-            && state.header().extras.iter().flat_map(|extras| &extras.keys).any(|keys| keys.needs_names())
-        {
-            let cause = format!("its idempotency keys have responses of cluster version 4; {RAISE_REMEDY}");
-            return Err(GroupError::Invalid { cause });
         }
         self.stamp(within).await.map(Some)
     }

@@ -15,7 +15,6 @@ use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::runtime::driver::DriverRequest;
-use crate::state::application::cluster_version::ClusterVersion;
 
 impl FleetClient {
     /// Makes a call to the leader of this generation of a group. If that leaves the catalog before the call can have had an
@@ -117,7 +116,7 @@ impl FleetClient {
     ) -> Option<CallOutcome> {
         let began = Instant::now();
         let deadline = budget.deadline.min(began + self.attempt_timeout(budget));
-        let sent = self.with_time_left(call, budget);
+        let sent = Self::with_time_left(call, budget);
         let request = self.request(|caller| DriverRequest::Call { to, call: sent, is_relayed, caller });
 
         let outcome = tokio::select! {
@@ -140,12 +139,10 @@ impl FleetClient {
         expected.min(usual).saturating_mul(3).max(usual)
     }
 
-    /// The call to send. A proposal tells the leader how long its caller waits, if all members can read that.
-    fn with_time_left(&self, call: &LeaderCall, budget: &RetryBudget) -> LeaderCall {
+    /// The call to send. A proposal tells the leader how long its caller waits.
+    fn with_time_left(call: &LeaderCall, budget: &RetryBudget) -> LeaderCall {
         match call.clone() {
-            LeaderCall::Propose { proposal, frees_space }
-                if self.inner().local.state().version.get() >= ClusterVersion::V5 =>
-            {
+            LeaderCall::Propose { proposal, frees_space } => {
                 LeaderCall::ProposeWithin { proposal, frees_space, within: budget.left() }
             }
             call => call,

@@ -29,7 +29,7 @@ use crate::state::application::erased::{ApplicationState, PreparedRead};
 use crate::state::application::feed::{Feed, FeedError};
 use crate::state::application::response::{EncodedResponse, explain};
 use crate::state::application::state_machine::StateMachine;
-use crate::state::records::idempotency::{KeyedRequest, RequestDigests};
+use crate::state::records::idempotency::{KeyedRequest, request_digest};
 use crate::storage::spool::Spool;
 
 /// One group of a [`Fleet`](crate::fleet::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
@@ -108,12 +108,11 @@ impl<S: StateMachine> Group<S> {
         command: S::Command,
     ) -> Result<S::Response, GroupError> {
         let invalid = |cause| GroupError::of_catalog(NotAccepted::Invalid { cause }.into());
-        let digests = RequestDigests::of::<S>(std::slice::from_ref(&command)).map_err(invalid)?;
+        let digest = request_digest::<S>(std::slice::from_ref(&command)).map_err(invalid)?;
         let budget = self.client.budget();
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, key.envelope_bytes(), &budget).await?;
 
-        let digest = digests.for_cluster(self.client.inner().local.state().version.get());
         let request = KeyedRequest { key, digest, needs_time: encoded.stamp().is_some() };
         let keyed = encoded.with_key(&request).map_err(invalid)?;
 
@@ -346,15 +345,14 @@ impl<S: StateMachine> Group<S> {
         budget: &RetryBudget,
     ) -> Result<LogCommand, GroupError> {
         let node = self.client.node.inner();
-        let version = &node.local.state().version;
         let uses_time = match self.client.has_clock(self.id, budget).await {
             Ok(has_clock) => has_clock,
             Err(error) => return counted(node.proposals.meter(), budget.began, Err(error)),
         };
         let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
 
-        let encode = move || LogCommand::for_cluster::<S>(&command, uses_time, version.get(), bytes_max);
-        node.encode(encode, &mut budget.left()).await.map_err(GroupError::of_catalog)
+        LogCommand::for_cluster::<S>(&command, uses_time, bytes_max)
+            .map_err(|cause| GroupError::Invalid { cause })
     }
 
     /// Proposes a command. If it has no response, adds what the type of the state tells about the cause.
@@ -368,10 +366,9 @@ impl<S: StateMachine> Group<S> {
         let began = budget.began;
         let result = Box::pin(self.client.propose(self.id, encoded, frees_space, budget)).await;
 
-        let version = &node.local.state().version;
         match counted(node.proposals.meter(), began, result) {
             Err(GroupError::NoResponse { cause }) => {
-                Err(GroupError::NoResponse { cause: explain::<S>(cause, version) })
+                Err(GroupError::NoResponse { cause: explain::<S>(cause) })
             }
             result => result,
         }

@@ -36,7 +36,6 @@ use crate::fleet::store::engine::slots::{OpenEngine, Slots};
 use crate::fleet::store::replica_state::NewState;
 use crate::node::Node;
 use crate::node::start::when_free;
-use crate::state::application::cluster_version::AppliedVersion;
 use crate::state::application::error::is_damage;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::{FOLDERS, GROUPS};
@@ -200,8 +199,8 @@ fn new_setup(
         #[cfg(feature = "testing")]
         probe: crate::fleet::runtime::probe::PROBE.try_with(Arc::clone).ok(),
     };
-    setup.log.reuse_segments(state.version.clone().allows_stamps());
-    with_shared_parts(setup, state.version.clone())
+    setup.log.reuse_segments(|| true);
+    with_scratch(setup)
 }
 
 /// Adds the checksums that the verifier has stored. Only the replicas that open at the start need them.
@@ -359,14 +358,13 @@ async fn open_replicas(
     }
 }
 
-/// Lets states in memory stream their snapshots, and follow the cluster version.
-fn with_shared_parts(setup: Setup, version: Arc<AppliedVersion>) -> Setup {
+/// Lets states in memory stream their snapshots.
+fn with_scratch(setup: Setup) -> Setup {
     let NewState::Memory(new_state) = setup.new_state.clone() else { return setup };
     let scratch = setup.spool().scratch();
     let new_state = Arc::new(move |group| {
         let (application, typed) = new_state(group);
         application.set_scratch(scratch.clone());
-        application.follow_version(version.clone());
         (application, typed)
     });
     Setup { new_state: NewState::Memory(new_state), ..setup }

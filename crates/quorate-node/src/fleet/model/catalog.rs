@@ -87,7 +87,7 @@ pub(crate) struct Plans {
     /// The digests of the imports that are complete.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) imports: BTreeSet<u64>,
-    /// The number of voters that the catalog should regain, or 0. Stored only from cluster version 4 on.
+    /// The number of voters that the catalog should regain, or 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) voters_wanted: usize,
     /// Whether a change of version 2 was applied. The header of a snapshot tells it.

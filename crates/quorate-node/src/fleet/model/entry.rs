@@ -165,7 +165,7 @@ impl ProposalId {
 }
 
 impl GroupProposal {
-    /// A proposal with extras ends with its version. Release 0.1.2 stops at that byte. Without it, such a replica would ignore the
+    /// A proposal with extras ends with its version. A release without extras stops at that byte. Without it, such a replica would ignore the
     /// timestamp and the request id, and diverge.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = extend(Vec::with_capacity(self.command.payload.len().saturating_add(32)), self);

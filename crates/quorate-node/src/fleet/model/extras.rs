@@ -1,6 +1,6 @@
 //! What a group replicates beside the application's state once it uses it: its time, idempotency keys, and the sessions of clients.
 //!
-//! The tables and their rules are those of the main group. Release 0.1.2 has none of this in groups, so entries and snapshots with extras
+//! The tables and their rules are those of the main group. The first release with groups has none of this in groups, so entries and snapshots with extras
 //! have a version of their own.
 
 use std::io;

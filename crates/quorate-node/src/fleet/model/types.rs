@@ -229,8 +229,8 @@ pub struct FleetStatus {
     /// Groups that this node leads with a quorum, and whose other voters could not elect a leader. Groups with one or two voters never can,
     /// and do not count.
     pub without_successor: usize,
-    /// Size of the replicas on this node; see [`GroupLoad::bytes`]. `None` from release 0.1.4.
-    pub data_bytes: Option<u64>,
+    /// Size of the replicas on this node; see [`GroupLoad::bytes`].
+    pub data_bytes: u64,
     /// Entries of all replicas that are committed, and not applied yet.
     pub unapplied_entries: u64,
     /// For each node that responds: the most entries that it lacks of one group that this node leads. Replicas that a move is adding do

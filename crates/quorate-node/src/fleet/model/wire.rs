@@ -77,7 +77,7 @@ pub(crate) enum LeaderCall {
         by_lease: bool,
     },
     Seal,
-    /// With the time for which the caller still waits. Needs cluster version 5.
+    /// With the time for which the caller still waits.
     ProposeWithin {
         proposal: Bytes,
         frees_space: bool,

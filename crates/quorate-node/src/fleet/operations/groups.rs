@@ -117,11 +117,6 @@ impl GroupAdmin {
         // A node that lags could otherwise place a group on a member that is removed already.
         self.client.refresh(budget).await?;
         self.client.confirm_catalog().await;
-        if placement.copies.is_some() && !self.client.catalog.lock().plans.is_version_2 {
-            // A forgotten member of 0.1.2 would drop the number of copies, and keep a different catalog after its upgrade. It stops at
-            // this command instead.
-            self.client.change(&CatalogCommand::CreateMany { groups: Vec::new() }, budget).await?;
-        }
 
         let members = self.client.inner().local.state().members();
         let Some(node) = placement.nodes().find(|node| members.membership.get_node(node).is_none()) else {

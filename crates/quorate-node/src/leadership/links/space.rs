@@ -40,7 +40,7 @@ impl Links {
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// The result of [`linked_with_space`](Self::linked_with_space) on member `id`. `None` if it does not answer, as with 0.1.4.
+    /// The result of [`linked_with_space`](Self::linked_with_space) on member `id`. `None` if it does not answer.
     pub(super) async fn ask_linked_with_space(
         &self,
         id: NodeId,

@@ -20,26 +20,14 @@ use crate::cluster::messages::{
 };
 use crate::cluster::wire::{PeerCall, PeerRequest, PeerResponse};
 use crate::main_group::MainGroup;
-use crate::state::application::cluster_version::unsupported;
 use crate::state::application::command::{decode, encode};
 use crate::state::records::raft_types::LogId;
 
 /// Decodes a request, and checks that the caller may send it.
-pub(super) fn admit(
-    group: &MainGroup,
-    caller: &Caller,
-    kind: u32,
-    body: &[u8],
-) -> Result<PeerCall, CallRefusal> {
+pub(super) fn admit(caller: &Caller, kind: u32, body: &[u8]) -> Result<PeerCall, CallRefusal> {
     // A request that cannot be decoded comes from a newer version.
     let call: PeerCall = decode(body).map_err(|_| CallRefusal::UnknownKind { kind })?;
     check_access(caller, &call.request)?;
-
-    // A member with an unsupported release may ignore the idempotency keys of its clients, so that a retry through it
-    // would be applied twice.
-    if caller.is_member && caller.peer.node_id.parse().is_ok_and(|id| group.local.is_unsupported(id)) {
-        return Err(refusal(unsupported(format_args!("node {}", caller.peer.node_id))));
-    }
     Ok(call)
 }
 

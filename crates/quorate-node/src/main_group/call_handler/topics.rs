@@ -17,24 +17,15 @@ use crate::cluster::type_exchange;
 use crate::main_group::MainGroup;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::checks::command_types::ProbeAnswer;
-use crate::state::checks::command_types::example::Example;
 use crate::state::checks::command_types::record::TypeRecord;
 use crate::storage::time_file::TimeRecord;
 
 /// Checks that the caller may call a topic. Returns the body for the handler.
-pub(super) fn admit(
-    group: &MainGroup,
-    caller: &Caller,
-    topic: Topic,
-    body: Bytes,
-) -> Result<Bytes, CallRefusal> {
-    let unknown = CallRefusal::UnknownKind { kind: topic as u32 };
+pub(super) fn admit(caller: &Caller, topic: Topic, body: Bytes) -> Result<Bytes, CallRefusal> {
     match topic.access() {
-        // In a test, this node imitates a release that knows none of the public topics.
-        TopicAccess::Public if group.peers.own_version == ClusterVersion::UNSUPPORTED => Err(unknown),
         _ if caller.is_member => Ok(body),
         TopicAccess::Public => Ok(Bytes::new()),
-        TopicAccess::Members => Err(unknown),
+        TopicAccess::Members => Err(CallRefusal::UnknownKind { kind: topic as u32 }),
     }
 }
 
@@ -57,7 +48,7 @@ impl TopicServer {
 
 impl Serve<calls::Relay> for TopicServer {
     async fn serve(&self, body: Bytes) -> Result<Bytes, CallRefusal> {
-        let call = requests::admit(&self.group, &self.caller, calls::Relay::KIND, &body)?;
+        let call = requests::admit(&self.caller, calls::Relay::KIND, &body)?;
         match self.group.leadership.known() {
             Some((id, leader)) if id != self.group.local.id() => {
                 Box::pin(self.group.peers.pass_on((id, &leader), body, call.within)).await
@@ -118,7 +109,7 @@ impl Serve<calls::History> for TopicServer {
 
 impl Serve<calls::Version> for TopicServer {
     async fn serve(&self, (): ()) -> Result<ClusterVersion, CallRefusal> {
-        Ok(self.group.peers.own_version)
+        Ok(ClusterVersion::NEWEST)
     }
 }
 
@@ -126,13 +117,6 @@ impl Serve<calls::Examples> for TopicServer {
     async fn serve(&self, offered: OfferedRecord) -> Result<Option<TypeRecord>, CallRefusal> {
         self.check_running()?;
         Ok(type_exchange::answer(&self.group.local, offered))
-    }
-}
-
-impl Serve<calls::Probe> for TopicServer {
-    async fn serve(&self, example: Example) -> Result<Option<ProbeAnswer>, CallRefusal> {
-        let types = self.group.local.state().command_types();
-        Ok(types.map(|types| types.answer_probe(&example)))
     }
 }
 

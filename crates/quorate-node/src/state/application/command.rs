@@ -14,7 +14,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::member::NodeId;
-use crate::state::application::cluster_version::{ClusterVersion, RAISE_REMEDY};
 use crate::state::application::compression::{compress, expand};
 use crate::state::application::fingerprint::quick_digest;
 use crate::state::application::state_machine::StateMachine;
@@ -34,7 +33,7 @@ pub(crate) const ENVELOPE_KEYED: u8 = 8;
 /// The size of a timestamp, in bytes.
 pub(crate) const STAMP_BYTES: usize = 8;
 
-/// The format of commands and responses in cluster version 3; see [`StateMachine::FORMAT`](crate::StateMachine::FORMAT).
+/// The format of commands and responses that are stored by position; see [`StateMachine::FORMAT`](crate::StateMachine::FORMAT).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Format {
     /// [Postcard](https://docs.rs/postcard): small and fast. It stores the values of fields in order, without names.
@@ -53,7 +52,7 @@ pub enum Format {
 pub(crate) enum Encoding {
     Postcard,
     Json,
-    /// The encoding of `quorate-codec`, from cluster version 4 on.
+    /// The encoding of `quorate-codec`.
     Named,
 }
 
@@ -80,7 +79,7 @@ impl Encoding {
         [Self::Postcard, Self::Json, Self::Named].into_iter().find(|encoding| encoding.number() == number)
     }
 
-    /// The format of the same bytes, if cluster version 3 has one.
+    /// The format of the same bytes, unless they are in the named encoding.
     pub(crate) fn released(self) -> Option<Format> {
         match self {
             Self::Postcard => Some(Format::Postcard),
@@ -192,40 +191,32 @@ impl LogCommand {
         Ok(Self::wrap::<S>(command, uses_time, format, format.encode(command)?))
     }
 
-    /// As [`of`](Self::of), in the encoding for a cluster version. The result exceeds `bytes_max` if the command is too large.
+    /// As [`of`](Self::of), but by name where that is possible. The result exceeds `bytes_max` if the command is too large.
     pub(crate) fn for_cluster<S: StateMachine>(
         command: &S::Command,
         uses_time: bool,
-        version: ClusterVersion,
         bytes_max: usize,
     ) -> Result<Self, String> {
         if S::BY_POSITION {
             return Self::of::<S>(command, uses_time);
         }
-        if version < ClusterVersion::V4 {
-            return Self::of::<S>(command, uses_time).or_else(|_| {
-                Encoding::Named.encode(command)?;
-                Err(format!("Format::{:?} cannot hold it; {RAISE_REMEDY}", S::FORMAT))
-            });
-        }
 
         let by_name = |payload| Self::wrap::<S>(command, uses_time, Encoding::Named, payload);
         let named = match Encoding::Named.encode(command) {
             Ok(payload) => by_name(payload),
-            // Release 0.1.3 accepts a type that decodes only by position.
+            // Some types decode only by position.
             Err(cause) => return Self::of::<S>(command, uses_time).map_err(|_| cause),
         };
         if named.payload.len() <= bytes_max {
             return Ok(named);
         }
 
-        // Earlier releases accept a command that fits without its names.
+        // A command is accepted if it fits without its names.
         let released = match Self::of::<S>(command, uses_time) {
             Ok(released) if released.payload.len() < named.payload.len() => released,
             _ => return Ok(named),
         };
-        if version >= ClusterVersion::V5
-            && released.payload.len() <= bytes_max
+        if released.payload.len() <= bytes_max
             && let Some(compressed) = named.application_payload().and_then(compress).map(by_name)
             && compressed.payload.len() <= bytes_max
         {
@@ -301,7 +292,7 @@ impl fmt::Debug for LogCommand {
 /// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyReply {
-    /// The response to a command of cluster version 3, in the format of the command. Empty for other entries. With an idempotency key, the number of the
+    /// The response to a command by position, in the format of the command. Empty for other entries. With an idempotency key, the number of the
     /// format comes first, because a later copy may have another.
     Response(Bytes),
     /// The command was applied, but its response cannot be encoded, or exceeds the size limit in a group of a fleet.

@@ -2,7 +2,6 @@
 //!
 //! The result is [`MARK`], the offset of the value's marks in four bytes (little-endian), and the named encoding in DEFLATE (RFC 1951). The marks
 //! are growing offsets, which would not compress. So each of their bytes is stored as its difference to the one [`STRIDE`] bytes before.
-//! The format is written from cluster version 5 on.
 
 use std::borrow::Cow;
 

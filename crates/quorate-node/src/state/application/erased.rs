@@ -7,13 +7,12 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLockResult};
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::Outline;
 
 use crate::api::time::Time;
-use crate::state::application::cluster_version::AppliedVersion;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::{Schemes, response_checksum};
 use crate::state::application::error::StateError;
@@ -114,9 +113,6 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
     fn requested(&self, command: &LogCommand) -> Option<u64>;
 
-    /// Gives the state the cluster version of its node or of its data. Until then, it writes the formats of version 3.
-    fn follow_version(&self, _version: Arc<AppliedVersion>) {}
-
     /// Lets a state with serde's traits write its snapshots without a buffer.
     fn set_scratch(&self, _scratch: Arc<Scratch>) {}
 
@@ -202,7 +198,6 @@ pub struct ApplicationState<S> {
     uses_time: bool,
     memory_bytes: Mutex<Option<u64>>,
     scratch: Mutex<Option<Arc<Scratch>>>,
-    version: OnceLock<Arc<AppliedVersion>>,
 }
 
 impl<S> fmt::Debug for ApplicationState<S> {
@@ -222,14 +217,12 @@ impl<S: StateMachine> ApplicationState<S> {
             index: 0.into(),
             expected_index: 0.into(),
             scratch: Mutex::default(),
-            version: OnceLock::new(),
         })
     }
 
     /// Encodes a command for this state; see [`LogCommand::for_cluster`].
     pub(crate) fn command(&self, command: &S::Command, bytes_max: usize) -> Result<LogCommand, String> {
-        let version = self.version.get().map(|version| version.get()).unwrap_or_default();
-        LogCommand::for_cluster::<S>(command, self.uses_time, version, bytes_max)
+        LogCommand::for_cluster::<S>(command, self.uses_time, bytes_max)
     }
 
     /// The index of the last command or snapshot that has changed the state in this process.
@@ -351,10 +344,6 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         digest_of_request::<S>(&command.decode().ok()?)
     }
 
-    fn follow_version(&self, version: Arc<AppliedVersion>) {
-        self.version.get_or_init(|| version);
-    }
-
     fn set_scratch(&self, scratch: Arc<Scratch>) {
         *self.scratch.lock() = Some(scratch);
     }
@@ -366,29 +355,19 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
         let mut frozen = Some(self.read().freeze());
-        let version = self.version.get().cloned();
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
             }
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
-            S::write_snapshot_streamed(
-                frozen,
-                out,
-                scratch.as_deref().unwrap_or(&in_memory),
-                version.as_deref(),
-            )
+            S::write_snapshot_streamed(frozen, out, scratch.as_deref().unwrap_or(&in_memory))
         })
     }
 
     fn check_savable(&self) -> io::Result<()> {
         let frozen = self.read().freeze();
         let scratch = self.scratch.lock().clone();
-        S::check_savable(
-            frozen,
-            scratch.as_deref().unwrap_or(&in_memory),
-            self.version.get().map(Arc::as_ref),
-        )
+        S::check_savable(frozen, scratch.as_deref().unwrap_or(&in_memory))
     }
 
     fn freeze_compared(&self) -> WriteSnapshot {

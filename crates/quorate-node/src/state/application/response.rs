@@ -1,15 +1,14 @@
 //! Encodes the responses of the application, and decodes them for their callers. A caller gets what `apply` has returned, or an error.
 //!
-//! A command of cluster version 3 gets a response in its own format, whose size is replicated. A command in the named encoding gets a
+//! A command by position gets a response in its own format, whose size is replicated. A command in the named encoding gets a
 //! *tagged* reply: the [number of an encoding](Encoding::number) or one of the tags below, and then the content. So a retry can decode the
-//! stored reply, also if the cluster version has risen since the first copy.
+//! stored reply, also if the first copy had another encoding.
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::error::{NotAccepted, ProposeError};
-use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion, RAISE_REMEDY};
 use crate::state::application::command::{ApplyReply, Encoding, Format, decode, unpanicked};
 use crate::state::application::fingerprint::quick_digest;
 use crate::state::application::state_machine::StateMachine;
@@ -26,7 +25,7 @@ const TAG_FAILED: u8 = 0;
 /// The tag of postcard after a digest of the value with its names. A caller whose type has other positions notices that.
 const TAG_BY_POSITION: u8 = 4;
 
-/// Replaces each byte of a response of cluster version 3 that may be misread. Another program may keep that response, and count its size.
+/// Replaces each byte of a response by position that may be misread. Another program may keep that response, and count its size.
 const WITHHELD: &str = "?";
 
 /// A response on its way to the caller.
@@ -45,7 +44,7 @@ impl EncodedResponse {
         Self { bytes, is_tagged: true }
     }
 
-    /// The response to a command with an idempotency key is tagged in every cluster version.
+    /// The response to a command with an idempotency key is tagged in every encoding.
     pub(crate) fn keyed(self) -> Self {
         Self::tagged(self.bytes)
     }
@@ -137,7 +136,7 @@ impl ApplyReply {
     /// The response as its caller would get it, for checks without a node.
     pub(crate) fn decode<S: StateMachine>(self, untagged: Encoding) -> Result<S::Response, String> {
         match self {
-            Self::NoResponse(cause) => Err(explain::<S>(cause, &AppliedVersion::new(ClusterVersion::NEWEST))),
+            Self::NoResponse(cause) => Err(explain::<S>(cause)),
             reply => reply.into_result().map_err(|error| error.to_string())?.decode(untagged),
         }
     }
@@ -172,18 +171,14 @@ impl ApplyReply {
 }
 
 /// Turns the cause in a [`ApplyReply::NoResponse`] into one for the caller.
-pub(crate) fn explain<S: StateMachine>(cause: String, version: &AppliedVersion) -> String {
-    let cause = match (is_withheld(&cause), S::FORMAT) {
+pub(crate) fn explain<S: StateMachine>(cause: String) -> String {
+    match (is_withheld(&cause), S::FORMAT) {
         (false, _) => cause,
         (true, Format::Json) => format!("it does not read back from Format::Json; {}", S::FORMAT.advice()),
-        // Only a member of 0.1.4 withholds a response for the second cause.
-        (true, Format::Postcard) => "it does not read back from Format::Postcard, or has other names or positions than in release 0.1.3; \
-            the leader logs the cause at the level debug".to_owned(),
-    };
-    if S::BY_POSITION || version.has_names() {
-        cause
-    } else {
-        format!("{cause}; if its type needs the named encoding, {RAISE_REMEDY}")
+        (true, Format::Postcard) => {
+            "it does not read back from Format::Postcard; the leader logs the cause at the level debug"
+                .to_owned()
+        }
     }
 }
 
@@ -191,7 +186,7 @@ fn is_withheld(cause: &str) -> bool {
     !cause.is_empty() && cause.trim_start_matches(WITHHELD).is_empty()
 }
 
-/// Encodes a response by name, unless only `fallback` holds it: 0.1.3 accepts a type that decodes only by position, and a response that is
+/// Encodes a response by name, unless only `fallback` holds it: some types decode only by position, and a response may be
 /// too large with its names. A caller with another type notices that; see [`TAG_BY_POSITION`].
 fn tagged_with_fallback<T: Serialize + DeserializeOwned + 'static>(
     response: &T,

@@ -1,4 +1,4 @@
-//! The snapshot of a state with serde's traits: the number of its [`Layout`], a [`StateHeader`] from cluster version 4 on, and the state.
+//! The snapshot of a state with serde's traits: the number of its [`Layout`], a [`StateHeader`] if the layout has one, and the state.
 //! Functions block.
 //!
 //! The layout comes first, and depends on whether the state decodes to the same value. So the bytes are needed twice. A node keeps
@@ -19,7 +19,6 @@ use serde::de::DeserializeOwned;
 
 use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
 use crate::api::error::UNSAVABLE;
-use crate::state::application::cluster_version::{AppliedVersion, RAISE_FIRST, RAISE_REMEDY};
 use crate::state::application::command::{Encoding, invalid};
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::{read_checked, write_checked};
@@ -38,9 +37,17 @@ struct Layout {
     has_header: bool,
 }
 
-/// The layouts of cluster version 3, and then those of version 4. A writer takes the first one of its version that holds the state.
-///
-/// The last two are for types that releases up to 0.1.3 accepted, and that decode only from one of their formats.
+/// Who writes a state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StateWriter {
+    /// A node, which always writes a header.
+    Node,
+    /// The application, by a call of `write_snapshot`. It gets a layout without a header if one holds the state. Members may compare these
+    /// bytes, as a part of a larger state, so they must be the same as in the previous release.
+    Application,
+}
+
+/// A writer takes the first of its layouts that holds the state. The last two are for types that do not decode from the named encoding.
 const LAYOUTS: [Layout; 5] = [
     Layout { number: 2, encoding: Encoding::Json, has_header: false },
     Layout { number: 1, encoding: Encoding::Postcard, has_header: false },
@@ -60,26 +67,21 @@ pub(crate) fn unreadable_state(cause: impl std::fmt::Display) -> io::Error {
     StateError::unreadable(format!("the state cannot be read: {cause}")).into_io()
 }
 
-/// Without a `version`, the readers are unknown, and the state gets the oldest layout that holds it.
 pub(crate) fn write<S: Serialize + DeserializeOwned>(
     state: &S,
     out: &mut dyn Write,
     scratch: &Scratch,
-    version: Option<&AppliedVersion>,
+    writer: StateWriter,
 ) -> io::Result<()> {
     // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
     let header = StateHeader::of(state).map_err(unsavable)?;
-    write_with_header(state, &header, out, scratch, version)
+    write_with_header(state, &header, out, scratch, writer)
 }
 
 /// As [`write`], without an output. No other program reads the result, so it needs no trials for the default marks.
-pub(crate) fn check<S: Serialize + DeserializeOwned>(
-    state: &S,
-    scratch: &Scratch,
-    version: Option<&AppliedVersion>,
-) -> io::Result<()> {
+pub(crate) fn check<S: Serialize + DeserializeOwned>(state: &S, scratch: &Scratch) -> io::Result<()> {
     let header = StateHeader::without_trials(state).map_err(unsavable)?;
-    write_with_header(state, &header, &mut io::sink(), scratch, version)
+    write_with_header(state, &header, &mut io::sink(), scratch, StateWriter::Node)
 }
 
 fn write_with_header<S: Serialize + DeserializeOwned>(
@@ -87,12 +89,12 @@ fn write_with_header<S: Serialize + DeserializeOwned>(
     header: &StateHeader,
     out: &mut dyn Write,
     scratch: &Scratch,
-    version: Option<&AppliedVersion>,
+    writer: StateWriter,
 ) -> io::Result<()> {
     let check = |encoding, input: &mut dyn Read| {
         header.check_same(&decode::<S>(encoding, input, ALL_FIELDS)?.0).map_err(text)
     };
-    write_first_layout(header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, version)
+    write_first_layout(header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, writer)
 }
 
 /// Refuses to lose a value, except at the paths that are `dropped`.
@@ -108,12 +110,11 @@ pub(crate) fn read<S: Serialize + DeserializeOwned>(input: &mut dyn Read, droppe
     });
     let (state, mut lost) = read?.map_err(|cause| unreadable(layout, &cause))?;
     lost.retain(|path| !is_dropped(path, dropped));
-    let advice = if layout.has_header { "" } else { RAISE_FIRST };
     quorate_codec::Error::refuse_lost(lost).map(|()| state).map_err(|cause| {
         unreadable_state(format!(
             "{cause}. Use the program that wrote it, or a newer one. Keep the name of a renamed field with `serde(rename)`. \
              To drop or convert a field on purpose, add its path to StateMachine::DROPPED_FIELDS; in your own call of `read_snapshot`, \
-             use `read_snapshot_dropping`{advice}"
+             use `read_snapshot_dropping`"
         ))
     })
 }
@@ -135,7 +136,7 @@ fn write_first_layout(
     check: &dyn Fn(Encoding, &mut dyn Read) -> Result<(), String>,
     out: &mut dyn Write,
     scratch: &Scratch,
-    version: Option<&AppliedVersion>,
+    writer: StateWriter,
 ) -> io::Result<()> {
     // The outer error is one of the disk, and must not lead to another layout.
     let attempt = |encoding| -> io::Result<Result<_, String>> {
@@ -148,15 +149,12 @@ fn write_first_layout(
         })?;
         read_checked(first, |input| encoded.and_then(|()| check(encoding, input)).map(|()| second))
     };
-    let (has_names, mut cause) = (version.is_some_and(AppliedVersion::has_names), String::new());
-    for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || !has_names) {
+    let mut cause = String::new();
+    for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || writer == StateWriter::Application)
+    {
         match attempt(layout.encoding).map_err(|error| StateError::of_file(error).into_io())? {
             Ok(mut bytes) => {
-                if version.is_some() && layout.has_header && !has_names {
-                    let cause = format!("{UNSAVABLE} in cluster version 3: {cause}; {RAISE_REMEDY}");
-                    return Err(StateError::new(StateErrorKind::Unsavable, cause).into_io());
-                }
-                if layout.encoding == Encoding::Postcard && version.is_some() {
+                if layout.encoding == Encoding::Postcard && writer == StateWriter::Node {
                     tracing::warn!(
                         cause,
                         "saving the state by position: its fields cannot be added or reordered"
@@ -227,7 +225,7 @@ fn decode<S: DeserializeOwned>(
     }
 }
 
-/// A state of cluster version 3, and the paths of the values that its type does not write again.
+/// A state without a header, and the paths of the values that its type does not write again.
 fn decode_without_header<S: Serialize + DeserializeOwned>(
     encoding: Encoding,
     input: &mut dyn Read,
@@ -245,8 +243,7 @@ fn decode_without_header<S: Serialize + DeserializeOwned>(
 fn unreadable(layout: Layout, cause: &str) -> io::Error {
     let remedy = match (layout.encoding, layout.has_header) {
         (Encoding::Postcard, false) => {
-            "It is stored by position, so its fields cannot change. With the former types, raise the cluster version, and take a snapshot \
-             on each member"
+            "It is stored by position, so its fields cannot change. Start each member with the former types, and take a snapshot there"
         }
         (Encoding::Postcard, true) => "Its type decodes only by position, so its fields cannot change",
         _ => {
@@ -277,7 +274,6 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::state::application::cluster_version::ClusterVersion;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Hall {
@@ -285,21 +281,19 @@ mod tests {
         note: Option<String>,
     }
 
-    fn written<S: Serialize + DeserializeOwned>(state: &S, version: &AppliedVersion) -> io::Result<Vec<u8>> {
+    fn written<S: Serialize + DeserializeOwned>(state: &S, writer: StateWriter) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        write(state, &mut bytes, &in_memory, Some(version)).map(|()| bytes)
+        write(state, &mut bytes, &in_memory, writer).map(|()| bytes)
     }
 
     #[test]
-    fn the_cluster_version_decides_the_layout() {
-        let [old, new] = [ClusterVersion::V3, ClusterVersion::V4].map(AppliedVersion::new);
+    fn the_writer_decides_the_layout() {
         let mut hall = Hall { seats: BTreeMap::new(), note: None };
-        assert_eq!(written(&hall, &old).unwrap(), b"\x02{\"seats\":{},\"note\":null}");
-        assert_eq!(written(&hall, &new).unwrap()[0], 3);
+        assert_eq!(written(&hall, StateWriter::Application).unwrap(), b"\x02{\"seats\":{},\"note\":null}");
+        assert_eq!(written(&hall, StateWriter::Node).unwrap()[0], 3);
 
         hall.seats.insert((1, 2), "sold".into());
-        assert!(written(&hall, &old).unwrap_err().to_string().contains("raise the cluster version"));
-        let bytes = written(&hall, &new).unwrap();
+        let bytes = written(&hall, StateWriter::Node).unwrap();
         assert_eq!(read::<Hall>(&mut &bytes[..], &[]).unwrap(), hall);
         golden::check(&crate::golden_tests::folder("state-3"), &[("state".to_owned(), bytes)].into())
             .unwrap();
@@ -322,8 +316,7 @@ mod tests {
                 <(u8, u8)>::deserialize(input).map(|(assets, debts)| Self { assets, debts })
             }
         }
-        let bytes =
-            written(&Bank { assets: 100, debts: 7 }, &AppliedVersion::new(ClusterVersion::V4)).unwrap();
+        let bytes = written(&Bank { assets: 100, debts: 7 }, StateWriter::Node).unwrap();
         assert_eq!(read::<Bank>(&mut &bytes[..], &[]).unwrap().debts, 7);
         assert!(read::<Swapped>(&mut &bytes[..], &[]).unwrap_err().to_string().contains("`assets`, `debts`"));
     }

@@ -10,7 +10,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
-use crate::state::application::cluster_version::AppliedVersion;
 use crate::state::application::command::Format;
 use crate::state::application::digest::{BY_NAME, ordered_state_digest, program_id, state_digest};
 use crate::state::application::layout::ValueLayout;
@@ -45,9 +44,6 @@ use crate::state::application::serde_snapshot::{self, Scratch};
 /// Restart the members with the new program one by one, in any order. Until all run it, a refund or a sale with a discount gets
 /// [`TooNew`](crate::ProposeError::TooNew), which names an old member. Other commands work. The old program can come back until a new command
 /// is applied.
-///
-/// These rules hold from cluster version 4 on. If 0.1.3 or an earlier release has created your cluster,
-/// raise its version before you change a type (`docs/how-to/upgrade.md#the-cluster-version`).
 ///
 /// Old commands must keep their effect and their response, because each member replays the log from its own last snapshot. To rename a variant
 /// or a field, keep its stored name with `#[serde(rename = "old")]`. To remove a field of the state, list it in
@@ -86,13 +82,13 @@ use crate::state::application::serde_snapshot::{self, Scratch};
 ///
 /// # Data by position
 ///
-/// With [`BY_POSITION`](Self::BY_POSITION), and in a cluster from 0.1.3 until its version is raised, commands and responses have
+/// With [`BY_POSITION`](Self::BY_POSITION), commands and responses have
 /// [`FORMAT`](Self::FORMAT). In postcard, the only legal change is a new variant at the end of an enum. Other changes are refused as above,
-/// except in a response that no member has given yet, and in data from before 0.1.3. The first use of a variant gets `TooNew` while all
+/// except in a response that no member has given yet. The first use of a variant gets `TooNew` while all
 /// members with some other executable are down. If a command is too large to keep as an example, and cannot be shrunk, each other executable
 /// needs [`accept_command_type`](crate::Builder::accept_command_type).
 ///
-/// A command that exceeds [the limit](crate::Builder::command_bytes_max) only because of its names is compressed, from cluster version 5 on. If
+/// A command that exceeds [the limit](crate::Builder::command_bytes_max) only because of its names is compressed. If
 /// it is still too large, it is stored by position.
 ///
 /// # Example
@@ -125,11 +121,10 @@ pub trait StateMachine: Snapshot {
     /// [`ProposeError::NoResponse`](crate::ProposeError::NoResponse).
     type Response: Serialize + DeserializeOwned + Send + 'static;
 
-    /// The format of commands and responses in a cluster that 0.1.3 or an earlier release has created, until its
-    /// version rises (`docs/how-to/upgrade.md#the-cluster-version`). A new application does not set it.
+    /// The format of commands and responses that are stored [by position](Self::BY_POSITION). A new application does not set it.
     const FORMAT: Format = Format::Postcard;
 
-    /// Keeps [`FORMAT`](Self::FORMAT) in every cluster version: commands and responses are stored by position, without names.
+    /// Stores all commands and responses in [`FORMAT`](Self::FORMAT): by position, without names.
     ///
     /// That saves bytes and time. But [some types](Format::Postcard) are refused, and the only legal change of a type is a new variant at
     /// the end of an enum.
@@ -314,11 +309,7 @@ pub trait StateMachine: Snapshot {
 /// The decoder buffers one string at a time. It also keeps each string that a `Deserialize` may borrow: those of types other than
 /// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
 ///
-/// In cluster version 3, a state is written as JSON. A state that JSON cannot hold is written in postcard, with a warning, and its fields
-/// cannot change. Moved fields are refused if 0.1.3 has run on the data, and otherwise raise the alarm `diverged`. So raise the cluster
-/// version at that warning.
-///
-/// Your own calls of `write_snapshot` prefer these two formats in every cluster version. Your own calls of `read_snapshot` refuse
+/// Your own calls of `write_snapshot` write JSON, or postcard if JSON cannot hold the state. Your own calls of `read_snapshot` refuse
 /// each loss; to drop a field there, call [`read_snapshot_dropping`](Self::read_snapshot_dropping).
 ///
 /// If a panic ends your process, see [`allow_trials`](crate::allow_trials).
@@ -396,13 +387,12 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
     /// [`StopReason::Fatal`](crate::StopReason::Fatal) instead of continuing with an empty state.
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self>;
 
-    /// As [`write_snapshot`](Self::write_snapshot), with `scratch` in place of a buffer, and in the formats of a cluster version.
+    /// As [`write_snapshot`](Self::write_snapshot), with `scratch` in place of a buffer, and with the names of all fields.
     #[doc(hidden)]
     fn write_snapshot_streamed(
         frozen: Self::Frozen,
         out: &mut dyn io::Write,
         _scratch: &Scratch,
-        _version: Option<&AppliedVersion>,
     ) -> io::Result<()> {
         Self::write_snapshot(frozen, out)
     }
@@ -419,11 +409,7 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
 
     /// Checks that a state with serde's traits can be saved and read back.
     #[doc(hidden)]
-    fn check_savable(
-        _frozen: Self::Frozen,
-        _scratch: &Scratch,
-        _version: Option<&AppliedVersion>,
-    ) -> io::Result<()> {
+    fn check_savable(_frozen: Self::Frozen, _scratch: &Scratch) -> io::Result<()> {
         Ok(())
     }
 
@@ -507,28 +493,28 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_snapshot(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        serde_snapshot::write(&frozen, out, &serde_snapshot::in_memory, None)
+        serde_snapshot::write(
+            &frozen,
+            out,
+            &serde_snapshot::in_memory,
+            serde_snapshot::StateWriter::Application,
+        )
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<S> {
         serde_snapshot::read(input, &[])
     }
 
-    fn check_savable(frozen: S, scratch: &Scratch, version: Option<&AppliedVersion>) -> io::Result<()> {
-        serde_snapshot::check(&frozen, scratch, version)
+    fn check_savable(frozen: S, scratch: &Scratch) -> io::Result<()> {
+        serde_snapshot::check(&frozen, scratch)
     }
 
     fn read_snapshot_dropping(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {
         serde_snapshot::read(input, dropped)
     }
 
-    fn write_snapshot_streamed(
-        frozen: S,
-        out: &mut dyn io::Write,
-        scratch: &Scratch,
-        version: Option<&AppliedVersion>,
-    ) -> io::Result<()> {
-        serde_snapshot::write(&frozen, out, scratch, version)
+    fn write_snapshot_streamed(frozen: S, out: &mut dyn io::Write, scratch: &Scratch) -> io::Result<()> {
+        serde_snapshot::write(&frozen, out, scratch, serde_snapshot::StateWriter::Node)
     }
 }
 

@@ -26,7 +26,6 @@ use self::example::{Example, Mismatch, Reading, ValueType};
 use self::record::{MemberProgram, TypeRecord};
 use crate::api::error::{StartError, StopReason};
 use crate::api::member::NodeId;
-use crate::state::application::cluster_version::RAISE_FIRST;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, decode};
 use crate::state::application::digest::program_id;
 use crate::state::application::layout;
@@ -178,8 +177,7 @@ impl ProgramCommands {
         let first_of_examples = causes.len();
         record.examples.retain(|example| {
             let Err(mismatch) = self.check_example(example) else { return true };
-            let advice = if matches!(example.forms[..], [(Encoding::Named, _)]) { "" } else { RAISE_FIRST };
-            let cause = format!("{}; {REMEDY}{advice}", mismatch.cause);
+            let cause = format!("{}; {REMEDY}", mismatch.cause);
             causes.extend(is_needed(example, &mismatch).then_some(cause));
             false
         });
@@ -276,13 +274,6 @@ impl CommandTypes {
         Example { forms: vec![(command.format, bytes.to_vec())], ..Example::default() }
     }
 
-    /// A small command with the same names.
-    pub(crate) fn shrunk_probe(&self, command: &LogCommand) -> Example {
-        let reading =
-            self.program.command.read(command.format, command.application_payload().unwrap_or_default());
-        reading.map_or_else(|_| self.probe(command), |reading| reading.example())
-    }
-
     /// `None` if all names of the command were applied. Fails if its positions had another meaning in 0.1.3.
     pub(crate) fn first_use<'a>(
         &'a self,
@@ -351,7 +342,7 @@ impl CommandTypes {
         self.known.lock().record.clone()
     }
 
-    pub(crate) fn answer_probe(&self, example: &Example) -> ProbeAnswer {
+    fn answer_probe(&self, example: &Example) -> ProbeAnswer {
         (self.own.clone(), self.program.check_example(example).map_err(|mismatch| mismatch.cause))
     }
 

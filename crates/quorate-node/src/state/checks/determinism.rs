@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use crate::api::time::Time;
-use crate::state::application::cluster_version::{AppliedVersion, ClusterVersion};
 use crate::state::application::command::{ApplyReply, LogCommand};
 use crate::state::application::digest::response_checksum;
 use crate::state::application::erased::{ApplicationState, ApplyPoint, UntypedStateMachine};
@@ -42,9 +41,6 @@ pub fn check_state_machine<S: StateMachine>(
     commands: impl IntoIterator<Item = S::Command>,
 ) -> Result<(), String> {
     let (plain, restored) = (ApplicationState::new(new()), ApplicationState::new(new()));
-    for state in [&plain, &restored] {
-        state.follow_version(AppliedVersion::new(ClusterVersion::NEWEST).into());
-    }
     let mut index = 0;
     for (number, command) in (1u64..).zip(commands) {
         let failed = |cause: String| format!("command {number}: {cause}");

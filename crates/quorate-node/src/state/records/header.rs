@@ -1,8 +1,8 @@
 //! A snapshot's header: the format version, the position of the state, and the sessions of clients.
 //!
 //! A snapshot consists of the format version (u32), the length of the header (u32), the header in postcard, and the bytes of the
-//! application. The writer picks the oldest format that can express the state, so that members of an earlier version can install the
-//! snapshot during an upgrade. *Extras* are the cluster time, the replicated metadata and the idempotency keys ([`TimeAndMetadata`]).
+//! application. The format version also stores the cluster version. So the old formats are still written: a node may take a snapshot
+//! while it replays a log from before the raise. *Extras* are the cluster time, the replicated metadata and the idempotency keys ([`TimeAndMetadata`]).
 
 use std::io::{self, Read, Write};
 
@@ -15,8 +15,11 @@ use crate::state::records::old_formats;
 use crate::state::records::raft_types::{AppliedPosition, NodeConfig, NodeTypes};
 use crate::state::records::replicated_metadata::TimeAndMetadata;
 
-/// The newest format version of a header. It has the content of version 6, and means cluster version 5.
-pub(crate) const SNAPSHOT_FORMAT: u32 = 7;
+/// The newest format version of a header. It has the content of version 6, and means cluster version 6.
+pub(crate) const SNAPSHOT_FORMAT: u32 = 8;
+
+/// The same for cluster version 5.
+const SNAPSHOT_FORMAT_V5: u32 = 7;
 
 /// The format version of a header in cluster version 4.
 const SNAPSHOT_FORMAT_V4: u32 = 6;
@@ -65,8 +68,11 @@ impl<C: NodeTypes> FrozenState<C> {
         let (settings, extras) = (&self.position.members.settings, &self.position.extras);
         let (format, header) = if extras.version >= ClusterVersion::V4 {
             let keys = extras.keys.is_used().then_some(&extras.keys);
-            let format =
-                if extras.version == ClusterVersion::V4 { SNAPSHOT_FORMAT_V4 } else { SNAPSHOT_FORMAT };
+            let format = match extras.version {
+                ClusterVersion::V4 => SNAPSHOT_FORMAT_V4,
+                ClusterVersion::V5 => SNAPSHOT_FORMAT_V5,
+                _ => SNAPSHOT_FORMAT,
+            };
             (format, encode(&(&self.position, settings, extras, keys, &self.sessions)))
         } else if *extras != TimeAndMetadata::default() {
             match extras.keys.is_used() {
@@ -122,8 +128,11 @@ fn split_header<C: NodeTypes>(format: u32, header: &[u8]) -> io::Result<(Applied
             }
             _ => {
                 let ((extras, keys), rest): ((_, Option<_>), _) = decode_first(rest).map_err(unreadable)?;
-                let version =
-                    if format == SNAPSHOT_FORMAT_V4 { ClusterVersion::V4 } else { ClusterVersion::V5 };
+                let version = match format {
+                    SNAPSHOT_FORMAT_V4 => ClusterVersion::V4,
+                    SNAPSHOT_FORMAT_V5 => ClusterVersion::V5,
+                    _ => ClusterVersion::V6,
+                };
                 (TimeAndMetadata { keys: keys.unwrap_or_default(), version, ..extras }, rest)
             }
         };

@@ -17,7 +17,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
-use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
     ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
     encode, invalid,
@@ -91,11 +90,6 @@ impl IdempotencyTable {
     /// The table of a log-only member, which holds no responses, and knows only whether keys are used.
     pub(crate) fn log_only(is_used: bool) -> Self {
         Self(is_used.then(Arc::default))
-    }
-
-    /// Whether a reply needs cluster version 4.
-    pub(crate) fn needs_names(&self) -> bool {
-        self.records().any(|record| matches!(record.reply, ApplyReply::Tagged(_)))
     }
 
     /// The responses in postcard.
@@ -301,35 +295,18 @@ impl KeyIndexes {
     }
 }
 
-/// The two parts of a [digest](KeyedRequest::digest).
-#[derive(Clone, Copy)]
-pub(crate) struct RequestDigests {
-    /// Covers all fields in their order. The only digest up to cluster version 4.
-    exact: u64,
-    /// Outlasts the legal changes of a type. `None` for commands by position.
-    by_name: Option<u64>,
-}
-
-impl RequestDigests {
-    pub(crate) fn of<S: StateMachine>(commands: &[S::Command]) -> Result<Self, String> {
-        let mut exact = 1;
-        let mut by_name = (!S::BY_POSITION).then_some(2);
-        for requested in commands.iter().map(S::requested) {
-            exact = mix(exact, requested.map_or(Ok(0), keyed_digest)?);
-            by_name = by_name.and_then(|digest| {
-                Some(mix(digest, requested.map_or(Ok(0), quorate_codec::request_digest).ok()?))
-            });
-        }
-        Ok(Self { exact, by_name })
+/// The [digest](KeyedRequest::digest) of a request. Its exact half covers all fields in their order. The other half outlasts the legal
+/// changes of a type; commands by position have the exact digest there too.
+pub(crate) fn request_digest<S: StateMachine>(commands: &[S::Command]) -> Result<u64, String> {
+    let mut exact = 1;
+    let mut by_name = (!S::BY_POSITION).then_some(2);
+    for requested in commands.iter().map(S::requested) {
+        exact = mix(exact, requested.map_or(Ok(0), keyed_digest)?);
+        by_name = by_name.and_then(|digest| {
+            Some(mix(digest, requested.map_or(Ok(0), quorate_codec::request_digest).ok()?))
+        });
     }
-
-    /// The digest for the envelope. From cluster version 5 on, it has one half of each.
-    pub(crate) fn for_cluster(self, version: ClusterVersion) -> u64 {
-        match self.by_name {
-            Some(by_name) if version >= ClusterVersion::V5 => by_name & !EXACT_HALF | self.exact & EXACT_HALF,
-            _ => self.exact,
-        }
-    }
+    Ok(by_name.map_or(exact, |by_name| by_name & !EXACT_HALF | exact & EXACT_HALF))
 }
 
 impl KeyedRequest {
@@ -511,7 +488,7 @@ mod tests {
         assert_eq!(read_header(&mut golden["snapshot"].as_slice()).unwrap(), position);
         assert_eq!(MetadataRows::read(decode(&golden["rows"]).unwrap(), Uid(1)).unwrap().position, position);
 
-        position.extras.version = ClusterVersion::V4;
+        position.extras.version = crate::state::application::cluster_version::ClusterVersion::V4;
         let mut raised = Vec::new();
         FrozenState::new(position.clone(), Box::new(|_| Ok(()))).write(&mut raised).unwrap();
         assert_eq!(read_header(&mut raised.as_slice()).unwrap(), position);

@@ -22,8 +22,11 @@ use crate::state::records::raft_types::{AppliedPosition, NodeTypes};
 use crate::state::records::replicated_metadata::TimeAndMetadata;
 use crate::state::records::settings::ClusterSettings;
 
-/// The newest format version of a row. It has the content of version 3, and means cluster version 5.
-pub(crate) const ROW_FORMAT: u32 = 6;
+/// The newest format version of a row. It has the content of version 3, and means cluster version 6.
+pub(crate) const ROW_FORMAT: u32 = 7;
+
+/// The same for cluster version 5.
+const ROW_FORMAT_V5: u32 = 6;
 
 /// The same for cluster version 4.
 const ROW_FORMAT_V4: u32 = 5;
@@ -215,7 +218,8 @@ pub(crate) fn encode_row<C: NodeTypes>(
     let (settings, extras) = (&position.members.settings, &position.extras);
     let (format, row) = if *extras != TimeAndMetadata::default() {
         let format = match extras.version {
-            ClusterVersion::V5 => ROW_FORMAT,
+            ClusterVersion::V6 => ROW_FORMAT,
+            ClusterVersion::V5 => ROW_FORMAT_V5,
             ClusterVersion::V4 => ROW_FORMAT_V4,
             _ if extras.keys.is_used() => ROW_FORMAT_KEYS,
             _ => ROW_FORMAT_EXTRAS,
@@ -239,7 +243,8 @@ pub(crate) fn decode_row<C: NodeTypes>(
         ROW_FORMAT_PLAIN => decode(row),
         ROW_FORMAT_EXTRAS..=ROW_FORMAT => {
             let version = match format {
-                ROW_FORMAT => ClusterVersion::V5,
+                ROW_FORMAT => ClusterVersion::V6,
+                ROW_FORMAT_V5 => ClusterVersion::V5,
                 ROW_FORMAT_V4 => ClusterVersion::V4,
                 _ => ClusterVersion::V3,
             };

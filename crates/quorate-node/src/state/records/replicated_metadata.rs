@@ -58,6 +58,11 @@ impl ReplicatedMetadata {
 }
 
 impl TimeAndMetadata {
+    /// The same for a new cluster that continues this state, after a restore or a recovery. All its members will read the baseline.
+    pub(crate) fn continued(self) -> Self {
+        Self { version: self.version.max(ClusterVersion::BASELINE), ..self }
+    }
+
     /// The index and the time at which the next command is applied. Timestamps may enter the log out of order, but the time never goes
     /// back.
     pub(crate) fn at(&self, index: u64, command: &LogCommand) -> ApplyPoint {

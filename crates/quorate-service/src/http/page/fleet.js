@@ -10,7 +10,7 @@ const GREATEST_MAX = 5;
 /** Replaces the verdict about the catalog, which only lists the groups. Without its quorum, they still accept writes. */
 function fleetVerdict([catalog, catalogSummary], groups, problems) {
   const nodes = Object.values(groups.nodes);
-  const data = nodes.some((node) => node.data_bytes != null) ? ` Their copies hold ${size(sum(nodes.map((node) => node.data_bytes ?? 0)))}.` : "";
+  const data = nodes.length > 0 ? ` Their copies hold ${size(sum(nodes.map((node) => node.data_bytes)))}.` : "";
   const summary = `${counted(groups.groups, "group")} on ${counted(nodes.length, "responding node")}.${data}`;
   // An election or a move makes a group unhealthy for a moment. The members tell when it is a fault.
   const hasFault = problems.some(({ is_fault }) => is_fault);

@@ -169,7 +169,7 @@ function show({ members, nodes: reports, quorum = { rule: "majority", attributes
   origins = [...new Set([origin, ...others, home])];
   failures = 0;
 
-  draw({ at, leader, term: newest.term, quorum, groups, problems: problems ?? alarmsOf(nodes) }, known, nodes, members.joint, origin);
+  draw({ at, leader, term: newest.term, quorum, groups, problems }, known, nodes, members.joint, origin);
 }
 
 /** Adds a piece of a run. */
@@ -432,17 +432,6 @@ function advice(headline, known, problems) {
   if (problems.length > 0) return problems.some(({ is_fault }) => is_fault) ? "What to do" : "What is happening";
   const isHealthy = headline === WORKS && known.every(({ role }) => role !== "silent");
   return isHealthy ? "No alarms: there is nothing to do." : "";
-}
-
-/** All alarms, each once. A member with release 0.1.4 does not tell their causes. */
-function alarmsOf(nodes) {
-  const raised = new Map();
-  for (const node of nodes) {
-    for (const { kind, text } of node.alarms) {
-      raised.set(text, { kind, ids: [...(raised.get(text)?.ids ?? []), node.id] });
-    }
-  }
-  return [...raised].map(([text, { kind, ids }]) => ({ is_fault: true, text: alarmText({ kind, text, ids }) }));
 }
 
 function alarmText({ kind, text, ids }) {

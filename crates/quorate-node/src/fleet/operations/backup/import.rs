@@ -148,8 +148,7 @@ impl DividedBackup {
         let (state, info, old, time_and_date) = read_for_import(file, opened, empty)?;
         let mut parts = SpooledParts { spool, ..SpooledParts::default() };
         for (id, placement, part) in divide(state) {
-            parts
-                .add(id, placement, |out| S::write_snapshot_streamed(part.freeze(), out, &*scratch, None))?;
+            parts.add(id, placement, |out| S::write_snapshot_streamed(part.freeze(), out, &*scratch))?;
         }
         parts.finish(&info, old, time_and_date)
     }
@@ -292,7 +291,6 @@ impl Importer {
         }
 
         self.import_all(&backup, &new, &mut total).await?;
-        // Each of these groups has extras, so no member runs a version that would stop at this command.
         if !backup.groups.is_empty() {
             self.client.change_catalog(&CatalogCommand::Imported(backup.digest)).await.map_err(failed)?;
         }

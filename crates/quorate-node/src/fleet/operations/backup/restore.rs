@@ -318,7 +318,9 @@ impl Restorer {
             // The application or a recovery has created the group after this cluster took the backup.
             None if is_ours => return Ok(()),
             Some(_) => "it exists, and is not from this backup with these groups",
-            None => "it exists, and is not from this backup, or release 0.1.4 has restored it",
+            None => {
+                "it exists, and is not from this backup, or an old release has restored it without noting its source"
+            }
         };
         Err(GroupError::Invalid {
             cause: format!(

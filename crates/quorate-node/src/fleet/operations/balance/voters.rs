@@ -14,7 +14,6 @@ use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::catalog::shares::others_in_zone;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
 use crate::main_group::MainGroup;
-use crate::state::application::cluster_version::ClusterVersion;
 
 /// Voters that the catalog keeps, even if no learner can replace a failed one.
 const VOTERS_MIN: usize = 3;
@@ -73,10 +72,7 @@ pub(super) async fn heal_voters(client: &TimedClient, unfit: Vec<NodeId>) -> Opt
 }
 
 async fn want_voters(client: &TimedClient, count: usize) -> Option<()> {
-    if client.inner().local.state().cluster_version() >= ClusterVersion::V4 {
-        client.change_catalog(&CatalogCommand::WantVoters(count)).await.ok()?;
-    }
-    Some(())
+    client.change_catalog(&CatalogCommand::WantVoters(count)).await.ok().map(drop)
 }
 
 impl<'a> CatalogVoters<'a> {

@@ -63,7 +63,7 @@ fn render(text: &mut MetricsText, status: &FleetStatus) {
         "Memory for the sessions of clients.",
         Some(status.session_bytes),
     );
-    text.single("group_data_bytes", "gauge", "Size of the replicas on this node.", status.data_bytes);
+    text.single("group_data_bytes", "gauge", "Size of the replicas on this node.", Some(status.data_bytes));
     let help = "Size of the largest group that this node leads.";
     text.single("group_largest_bytes", "gauge", help, Some(status.largest.first().map_or(0, |it| it.bytes)));
     let help = "Entries of all replicas that are committed, and not applied yet.";

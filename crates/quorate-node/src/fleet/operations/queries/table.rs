@@ -77,7 +77,7 @@ pub(crate) struct Replica(pub(crate) GroupId);
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct State {
     pub(crate) group: GroupId,
-    /// Always false, but 0.1.4 requires the field.
+    /// Always false, but the previous release requires the field.
     pub(crate) is_stale: bool,
     pub(crate) generation: u64,
 }

@@ -102,14 +102,14 @@ impl FleetDriver {
                 keep_greatest(&mut status.busiest, load, |load| load.writes_per_minute);
             }
         }
-        status.data_bytes = Some(bytes);
+        status.data_bytes = bytes;
     }
 
     /// The history takes a sample each second, which is too often for a pass over all replicas. So it gets the results of the last one.
     fn publish_totals(&self, status: &FleetStatus) {
         let lags = status.lag_entries.iter().map(|(node, entries)| (*node, *entries));
         let lag = lags.filter(|(_, entries)| *entries > 0).max_by_key(|(_, entries)| *entries);
-        let totals = GroupTotals { data_bytes: status.data_bytes.unwrap_or(0), lag };
+        let totals = GroupTotals { data_bytes: status.data_bytes, lag };
         self.context.inner.local.fleet().set_totals(totals);
     }
 

@@ -16,7 +16,6 @@ use crate::fleet::model::types::{FleetStatus, GroupLoad, GroupStatus, HealthProb
 use crate::fleet::runtime::context::DriverContext;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
 use crate::leadership::{CatchUpSample, LagPosition};
-use crate::state::application::cluster_version::ClusterVersion;
 
 /// The commands that a replica accepts as the leader.
 #[derive(Default)]
@@ -166,9 +165,7 @@ impl GroupReplica {
             let timeout = self.core.options().election_timeout_max;
             let mut members = self.catch_up_samples(now).map(|(member, _)| member);
             let (_, node) = members.find(|member| context.catch_up.falls_behind(member, timeout))?;
-            // A node of 0.1.4 could not read a survey with this problem.
-            (context.inner.local.state().version.get() >= ClusterVersion::V5)
-                .then_some(HealthProblem::FallsBehind { node })
+            Some(HealthProblem::FallsBehind { node })
         }
     }
 

@@ -11,7 +11,6 @@ use std::{fs, thread};
 
 use super::{Slot, StorageEngine};
 use crate::api::time::Time;
-use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::LogCommand;
 use crate::state::application::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, RaftMetadataChanges,
@@ -152,12 +151,7 @@ impl Reference {
         let (mut steps, mut states) = (Vec::new(), vec![SlotData::read(engine, 0, &state)?]);
         for (number, command) in (1..).zip(commands) {
             let failed = |cause: Failed| format!("command {number}: {cause}");
-            let command = LogCommand::for_cluster::<Disk<E::State>>(
-                command,
-                uses_time,
-                ClusterVersion::NEWEST,
-                usize::MAX,
-            );
+            let command = LogCommand::for_cluster::<Disk<E::State>>(command, uses_time, usize::MAX);
             let (command, time) =
                 (command.map_err(|cause| failed(cause.into()))?, uses_time.then(|| time_of(number)));
             let wake =

@@ -128,7 +128,6 @@ impl DiskState {
         state.check_failure()?;
 
         let last = position.applied.clone();
-        state.version.set(position.extras.version);
         *state.position.write() = position;
         if let Some(last) = last {
             state.notify(last);

@@ -41,7 +41,6 @@ impl MemoryState {
         let mut position = state.position.write();
         position.extras.keys = extras.keys;
         position.advance(entry);
-        state.version.set(position.extras.version);
         drop(position);
 
         state.notify(entry.log_id.clone());
