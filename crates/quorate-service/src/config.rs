@@ -629,6 +629,7 @@ const NAMES: &[&str] = &[
     "trace-one-in",
     "verify-every",
     "stop-serving-if-diverged",
+    "hold-cluster-version",
 ];
 
 /// Sets an option of the node, if it is given.
@@ -825,7 +826,8 @@ mod tests {
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
              skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
-             trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\nstop-serving-if-diverged = true\n";
+             trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\nstop-serving-if-diverged = true\n\
+             hold-cluster-version = true\n";
         let (_dir, path) = file(text);
         let from_file = Options::default().with_file(&path).unwrap();
         let from_flags = given(
@@ -833,7 +835,8 @@ mod tests {
              --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
              --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
-             --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never --stop-serving-if-diverged",
+             --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never --stop-serving-if-diverged \
+             --hold-cluster-version",
         );
         assert_eq!(from_file, from_flags);
         let settings = from_file.settings().unwrap();

@@ -211,7 +211,7 @@ async fn obstacle(client: &Client, key: &str, own: &str) -> Result<Option<String
         match (pair.key == key, remaining_ms) {
             (true, Some(_)) => format!("it is held by {name:?}, since revision {}", pair.revision),
             (true, None) => format!(
-                "it is held by {name:?}, since revision {}; unless the server is too old to report it, the key does not expire, so it stays until it is deleted",
+                "it is held by {name:?}, since revision {}; the key does not expire, so it stays until it is deleted",
                 pair.revision
             ),
             (false, _) => format!(

@@ -41,7 +41,7 @@ pub struct StatusArgs {
 struct ClusterOverview {
     members: Members,
     nodes: Vec<Seen>,
-    /// `None` if the node that was asked is too old to know it.
+    /// `None` if the node that was asked has not told it in time.
     quorum: Option<QuorumStatus>,
     /// Only of an application with many groups.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -20,6 +20,8 @@
 //!    entry of a group may arrive before the catalog's entry that raises the version, and a restart replays old entries after a raise.
 //! 3. An entry without the mark keeps its effect in every replay. Each member replays the log from its own last snapshot, so members would
 //!    otherwise get different states.
+//! 4. A group's snapshot with new content needs a mark of its own, which `group restore` must check. The backup of a fleet is restored into
+//!    another cluster, and that cluster may have an older version.
 //!
 //! A member can still go back to an older program after it has reported that it reads a version. So safety does not rest on the reports:
 //! that program stops at the entry that raises the version, and each version has its own format of snapshots and of Raft metadata, which
