@@ -382,11 +382,13 @@ impl Restorer {
         }
         // The node that was to create it may have crashed before it had stored the state.
         if is_unfinished(plan) {
-            return Ok(if self.recovery.has_no_state(id, plan).await? {
-                RestoreVerdict::Replace
-            } else {
-                RestoreVerdict::Keep
-            });
+            return match self.recovery.has_no_state(id, plan).await {
+                Ok(true) => Ok(RestoreVerdict::Replace),
+                Ok(false) => Ok(RestoreVerdict::Keep),
+                // The group may have reached its placement while its replicas were asked. Its first replica is deleted then, and cannot report.
+                Err(_) if self.has_finished(id, plan).await => Ok(RestoreVerdict::Keep),
+                Err(cause) => Err(cause),
+            };
         }
 
         if plan.is_seeded || is_ours && !origin.is_stale {
@@ -398,6 +400,17 @@ impl Restorer {
             ));
         }
         Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
+    }
+
+    /// Whether the group of this unfinished plan is known to have reached a placement since.
+    async fn has_finished(&self, group: GroupId, plan: &GroupPlan) -> bool {
+        if self.client.read_catalog().await.is_err() {
+            return false;
+        }
+        self.client
+            .catalog
+            .plan(group)
+            .is_some_and(|now| now.generation == plan.generation && !is_unfinished(&now))
     }
 }
 
