@@ -149,14 +149,13 @@ fn maybe_id(input: &mut Input) -> Option<LogIdOf<TypeConfig>> {
     if input.below(3) == 0 { None } else { Some(id(input)) }
 }
 
-/// Any membership that a decoder accepts, including ones without voters or with voters that are not nodes.
+/// Any membership that a decoder accepts, including ones without voters.
 fn membership(input: &mut Input) -> Membership<u64, ()> {
-    let set = |bits: u8| (0u8..6).filter(|id| bits >> id & 1 == 1).map(u64::from).collect::<Vec<u64>>();
-    let configs: Vec<Vec<u64>> = (0..input.below(4)).map(|_| set(input.byte())).collect();
-    let nodes: std::collections::BTreeMap<u64, ()> =
-        set(input.byte()).into_iter().map(|id| (id, ())).collect();
-    let form = serde_json::json!({ "configs": configs, "nodes": nodes });
-    serde_json::from_value(form).unwrap()
+    let set = |bits: u8| {
+        std::collections::BTreeSet::from_iter((0u8..6).filter(|id| bits >> id & 1 == 1).map(u64::from))
+    };
+    let configs = (0..input.below(4)).map(|_| set(input.byte())).collect();
+    Membership::new_with_defaults(configs, set(input.byte()))
 }
 
 fn append(input: &mut Input) -> AppendEntriesRequest<TypeConfig> {

@@ -778,9 +778,10 @@ mod tests {
         let drawn: Vec<Acts> = (0..300).map(|seed| draw(seed, false)).collect();
         assert!(drawn.iter().all(|acts| Workload::Fleet.parse(&acts.to_string()).as_ref() == Ok(acts)));
         let missing = Workload::Fleet.verbs().filter(|verb| !drawn.iter().any(|acts| acts.has(&[*verb])));
+        // `await-raise` lets an hour pass, which would take the time of many other runs. Only its case plays it.
         assert_eq!(
             Vec::from_iter(missing.map(Verb::name)),
-            ["fix", "clock-right", "mend", "read", "defaults"]
+            ["fix", "clock-right", "mend", "read", "defaults", "await-raise"]
         );
     }
 }
