@@ -242,8 +242,7 @@ async fn a_backup_restores_state_and_keys<S: Ledger>(old: Member<S>) {
         Groups::Many => {
             old.ok("group create 0 --copies 1").await;
             old.ok(&format!("backup --to {dir}/tuesday")).await;
-            let new = Member::<S>::serve(groups, &old.dir.join("new"), "--id 1").await;
-            new.ok("init").await;
+            let new = Member::<S>::init(groups, &old.dir.join("new")).await;
             for (day, succeeds) in [("monday", true), ("tuesday", false), ("monday", true)] {
                 let (exit, text) = new.run(&format!("group restore --from {dir}/{day}")).await;
                 assert_eq!(exit == 0, succeeds, "{text}");

@@ -45,8 +45,7 @@ pub(super) struct Member<S> {
 impl<S: Ledger> Member<S> {
     /// The only member of a new cluster.
     pub(super) async fn bootstrap(groups: Groups, dir: &Path) -> Self {
-        let first = Self::serve(groups, dir, "--id 1").await;
-        first.ok("init").await;
+        let first = Self::init(groups, dir).await;
         if groups == Groups::Many {
             first.ok("group create 1 --copies 1").await;
             first.ok("group move 1 --voters 1").await;
@@ -61,11 +60,26 @@ impl<S: Ledger> Member<S> {
             .await
     }
 
+    /// As [`bootstrap`](Self::bootstrap), without a group.
+    pub(super) async fn init(groups: Groups, dir: &Path) -> Self {
+        Self::start(groups, dir, "--id 1", Some("init")).await
+    }
+
     pub(super) async fn serve(groups: Groups, dir: &Path, options: &str) -> Self {
+        Self::start(groups, dir, options, None).await
+    }
+
+    /// The handle arrives only once there is a cluster. So a `first_command` runs before the wait for it.
+    async fn start(groups: Groups, dir: &Path, options: &str, first_command: Option<&str>) -> Self {
         let (started, mut handles) = mpsc::unbounded_channel();
         let line = format!("serve --data {}/data {ANY_PORTS} {options}", dir.display());
         let mut process = start::<S>(groups, &line, started);
         let address = process.address().await;
+        if let Some(command) = first_command {
+            let (exit, text) =
+                run::<S>(groups, &format!("{command} -s {address} --timeout {}", LONG.as_secs())).await;
+            assert_eq!(exit, 0, "{command}: {text}");
+        }
         let Some(handle) = within(handles.recv()).await else { panic!("{:?}", process.ended().await) };
         within(async { while curl(&address, "GET /readyz", &[], "").await.0 != 200 {} }).await;
         Self { handle, groups, dir: dir.to_owned(), address, process }

@@ -173,7 +173,8 @@ impl<NID: NodeId, N: Node> Display for ChangeMembers<NID, N> {
     }
 }
 
-#[cfg(all(test, feature = "tokio-rt"))]
+#[cfg(test)]
+#[cfg(feature = "tokio-rt")]
 mod tests {
     use super::*;
     use crate::errors::{EmptyMembership, LearnerNotFound};
