@@ -96,7 +96,7 @@ impl TransportError {
 impl HandshakeError {
     pub(crate) fn to_wire(&self) -> wire::Refusal {
         if let Self::Replaced { node_id, index, successor } = self.clone() {
-            // Nodes of earlier versions ignore the successor, and stop as removed.
+            // On the wire, a replacement is a removal that names a successor.
             return wire::Refusal { successor, ..Self::Removed { node_id, index }.to_wire() };
         }
         let detail = codec::encode("refusal", self).unwrap_or_default();

@@ -195,7 +195,7 @@ impl Paced {
     fn probe(&self, probe: RateProbe) {
         let Self { channel, pace } = self.clone();
         tokio::spawn(async move {
-            // Any response will do, also that of an earlier version, which does not know this request. After an error of
+            // Any response will do. After an error of
             // the connection, nothing is sent on it any more.
             let _ = wire::peer_client::PeerClient::new(channel).probe(wire::Empty {}).await;
             pace.measured(&probe);

@@ -33,7 +33,7 @@ pub const KEY_BYTES_MAX: usize = 16 * 1024;
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The newest snapshot format that this program writes and reads. Version 1 has no tokens, version 2 no leases or keys
-/// that expire, and version 3 no owners of these. The oldest version that holds the state is written, so that older members can read it.
+/// that expire, and version 3 no owners of these. The oldest version that holds the state is written, so that members of two releases write the same bytes.
 pub const SNAPSHOT_VERSION: u32 = 4;
 
 /// Memory for a pair besides its key and value, and for a lease or an expiry, in bytes.

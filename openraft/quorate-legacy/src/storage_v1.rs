@@ -44,9 +44,9 @@ const APPLY_ENTRIES_MAX: usize = 256;
 /// ```
 /// use std::sync::Arc;
 ///
-/// use openraft::errors::Fatal;
+/// use openraft::errors::RaftError;
 /// use openraft::network::NetSnapshot;
-/// use openraft::{Config, Raft, RaftNetworkFactory};
+/// use openraft::{Config, ConfigError, Raft, RaftNetworkFactory};
 /// use quorate_legacy::storage_v1::{Adaptor, RaftStorage};
 /// # use openraft_memstore::TypeConfig;
 ///
@@ -54,7 +54,7 @@ const APPLY_ENTRIES_MAX: usize = 256;
 /// async fn start<S, N>(
 ///     store: &S,
 ///     network: N,
-/// ) -> Result<Raft<TypeConfig, Adaptor<TypeConfig, S>>, Fatal<TypeConfig>>
+/// ) -> Result<Raft<TypeConfig, Adaptor<TypeConfig, S>>, RaftError<TypeConfig, ConfigError>>
 /// where
 ///     S: RaftStorage<TypeConfig> + Clone,
 ///     N: RaftNetworkFactory<TypeConfig>,

@@ -115,7 +115,7 @@ impl Incarnations {
 
 /// Adds a start to the list of own starts, and returns the list. Blocks.
 ///
-/// The identity must have stored the number before. Otherwise 0.1.3 could use it again after a crash, and contradict the list.
+/// The identity must have stored the number before. Otherwise the list could name a start that the identity does not know after a crash.
 pub(crate) fn add_own_start(dir: &Path, uid: Uid, incarnation: u64) -> Vec<NodeStart> {
     let mut starts: Vec<_> =
         read_text(&dir.join(OWN_FILE)).ok().and_then(|text| decode(&text)).unwrap_or_default();

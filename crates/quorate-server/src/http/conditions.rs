@@ -115,7 +115,7 @@ impl Conditions {
     }
 }
 
-/// The same condition as that of a compare-and-set, which older members read too.
+/// The same condition as that of a compare-and-set, if that command can express it.
 fn expectation(condition: &Condition) -> Option<Expect> {
     match condition {
         Condition { one_of: None, none_of: Some(Revisions::Any) } => Some(Expect::Absent),

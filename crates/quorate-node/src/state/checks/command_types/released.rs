@@ -2,7 +2,7 @@
 //!
 //! They tell what the positions in the data of 0.1.3 mean. A reference in them may dangle or loop.
 //!
-//! Keep the fields that no check uses. The record includes the schemas, and 0.1.4 ignores a record that lacks one of their fields.
+//! Keep the fields that no check uses. The record includes the schemas, and 0.1.5 ignores a record that lacks one of their fields.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
