@@ -69,7 +69,7 @@ pub fn quorate_log(load: Load) -> Outcome {
     let folder = folder();
     let directory = DiskDirectory::open(folder.path()).unwrap();
     let Opened { log, writer, .. } = quorate_log::open(directory, Options::default()).unwrap();
-    log.reuse_segments(|| true);
+    log.reuse_segments();
     let thread = writer.spawn().unwrap();
     let (done, durable) = mpsc::channel();
     let mut entries = EntryBatch::new();
@@ -97,7 +97,7 @@ pub fn shared_log(load: Load, groups: u64) -> Outcome {
         (DiskDirectory::open(folder.path()).unwrap(), shared::Options::with_limit(256 << 20));
     let shared::Opened { log, writer, .. } =
         shared::open(directory, shared::Owner::default(), options).unwrap();
-    log.reuse_segments(|| true);
+    log.reuse_segments();
     let (thread, caller) = (writer.spawn().unwrap(), std::thread::current());
     log.on_durable(move || caller.unpark());
     (1..=groups).for_each(|group| _ = log.create(group, b"").unwrap());

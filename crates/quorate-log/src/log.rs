@@ -326,10 +326,7 @@ impl<D: Directory> Log<D> {
     }
 
     /// Lets new segments overwrite the files of purged ones, so that each byte is written once. Without this, each file is filled
-    /// with zeroes first. Call it after each opening. Can be set only once; returns whether this call set it.
-    ///
-    /// **A release without this method refuses such segments**, with [`LogError::UnknownFeatures`]. So reuse begins only when `is_allowed` returns
-    /// true; the writer asks at each step. Pass `|| true` if you will not go back to such a release.
+    /// with zeroes first. Call it after each opening.
     ///
     /// Up to 64 files wait for reuse. They take at most an eighth of the space that is free beyond [`Log::leave_free`], and each is
     /// removed after a minute. See also [`Log::release_reusable_files`].
@@ -339,11 +336,11 @@ impl<D: Directory> Log<D> {
     /// use quorate_log::{DiskDirectory, Options};
     ///
     /// let opened = quorate_log::open(DiskDirectory::open(dir.path())?, Options::default())?;
-    /// opened.log.reuse_segments(|| true);
+    /// opened.log.reuse_segments();
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn reuse_segments(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> bool {
-        self.shared.may_reuse.set(Box::new(is_allowed)).is_ok()
+    pub fn reuse_segments(&self) {
+        self.shared.lock().reuses = true;
     }
 
     /// Lets the writer remove the files that wait for [reuse](Self::reuse_segments). Call it when a snapshot lacks space: the free space does
@@ -456,8 +453,6 @@ pub(crate) struct LogInner<D: Directory> {
     pub(crate) available_bytes_max: AtomicU64,
     /// See [`Log::leave_free`].
     pub(crate) reserve: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
-    /// See [`Log::reuse_segments`].
-    pub(crate) may_reuse: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// See [`Log::release_reusable_files`]. A writer with such files wakes up by itself.
     pub(crate) must_empty_pool: AtomicBool,
     /// See [`Log::copy_votes`].
@@ -479,7 +474,6 @@ impl<D: Directory> LogInner<D> {
             available_bytes: AtomicU64::new(0),
             available_bytes_max: AtomicU64::new(0),
             reserve: OnceLock::new(),
-            may_reuse: OnceLock::new(),
             must_empty_pool: AtomicBool::new(false),
             vote_copy: OnceLock::new(),
             syncs: LatencyHistogram::default(),

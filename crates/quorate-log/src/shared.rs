@@ -487,8 +487,8 @@ impl<D: Directory> SharedLog<D> {
     }
 
     /// Same as [`Log::reuse_segments`]. The files that wait for reuse count towards [`Options::bytes_max`].
-    pub fn reuse_segments(&self, is_allowed: impl Fn() -> bool + Send + Sync + 'static) -> bool {
-        self.log.reuse_segments(is_allowed)
+    pub fn reuse_segments(&self) {
+        self.log.reuse_segments();
     }
 
     /// Same as [`Log::release_reusable_files`].

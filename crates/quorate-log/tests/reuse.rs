@@ -134,10 +134,9 @@ fn stamps_do_not_shrink_the_largest_entry() {
 }
 
 #[test]
-fn no_stamp_is_written_before_it_is_allowed() {
+fn no_stamp_is_written_without_reuse() {
     let disk = SimDisk::new(1);
     let mut opened = open(&disk).unwrap();
-    assert!(opened.log.reuse_segments(|| false) && !opened.log.reuse_segments(|| true));
     turn_over(&mut opened, 5);
     // The feature bits.
     assert_eq!((newest(&disk).1.bytes[16], pooled(&disk)), (0, 0));

@@ -81,7 +81,7 @@ impl Model {
             writer.idle().unwrap();
         };
         if reuses {
-            log.reuse_segments(|| true);
+            log.reuse_segments();
             for key in 10..13 {
                 log.create(key, b"earlier")
                     .and_then(|_| log.append(key, 0, &vec![vec![7; 900].into(); 60]))

@@ -86,7 +86,7 @@ fn files_that_wait_for_reuse_count_for_the_limit() {
         options.bytes_max = limit;
         disk.set_quota(quota);
         let Opened { log, mut writer, .. } = shared::open(disk, OWNER, options).unwrap();
-        log.reuse_segments(|| true);
+        log.reuse_segments();
         log.create(1, b"").and_then(|_| log.append(1, 0, &vec![entry(1, 0, 7000); 40])).unwrap();
         log.remove(1).unwrap();
         while writer.step().unwrap() {}

@@ -37,7 +37,7 @@ pub fn open(disk: &SimDisk) -> Result<Opened<SimDisk>, LogError> {
 
 pub fn open_reusing(disk: &SimDisk) -> Result<Opened<SimDisk>, LogError> {
     let mut opened = open(disk)?;
-    opened.log.reuse_segments(|| true);
+    opened.log.reuse_segments();
     opened.writer.step()?;
     Ok(opened)
 }

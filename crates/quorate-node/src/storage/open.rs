@@ -148,7 +148,7 @@ impl NodeStorage {
             }
         };
 
-        log.log().reuse_segments(|| true);
+        log.log().reuse_segments();
         let reached = log.log().clone();
         let reaches = move |index| {
             reached.bounds().is_ok_and(|bounds| bounds.purged.is_none_or(|(purged, _)| purged <= index))

@@ -140,7 +140,9 @@ async fn open<C: Types>(boot: Boot<C>) -> Result<Raft<C>, String> {
     let Boot { id, config, log, disk, state_disk, power, pace, slow_ns, keeps, net, watch, damage } = boot;
     let opened = LogStore::<C, Postcard, SimDisk>::stepped(disk.clone(), log);
     let (mut log, writer) = opened.map_err(|error| error.to_string())?;
-    log.log().reuse_segments(crate::storage::reuse::is_allowed(id, &disk));
+    if crate::storage::reuse::is_on(id, &disk) {
+        log.log().reuse_segments();
+    }
     world::spawn(write(writer, pace));
     let sessions = Sessions::with_limits(keeps.sessions, 1 << 20);
     let is_on_disk = keeps.is_on_disk(id);

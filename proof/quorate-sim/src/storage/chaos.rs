@@ -683,7 +683,9 @@ impl Chaos {
             }
             let opened = Node::open(&self.disk, self.options.clone());
             let opened = opened.and_then(|node| {
-                node.log.log().reuse_segments(reuse::is_allowed(self.seed, &self.disk));
+                if reuse::is_on(self.seed, &self.disk) {
+                    node.log.log().reuse_segments();
+                }
                 self.node = Some(node);
                 self.found().map_err(Refused::Snapshots)
             });

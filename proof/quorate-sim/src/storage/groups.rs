@@ -456,7 +456,9 @@ impl Groups {
         };
         self.disk.cut_power_at(None);
         self.owner = owner;
-        log.reuse_segments(reuse::is_allowed(self.seed, &self.disk));
+        if reuse::is_on(self.seed, &self.disk) {
+            log.reuse_segments();
+        }
         self.ledger.reopened(&log, &snapshots);
         let is_notified = Arc::new(AtomicBool::new(false));
         let hook = is_notified.clone();

@@ -13,10 +13,9 @@ pub fn draw_segment_bytes(rng: &mut SeededRng) -> u64 {
     if rng.chance(3, 4) { 16 * 1024 } else { 64 * 1024 }
 }
 
-/// Whether a log may reuse segments: never, at times, or always. A log stops only at a restart.
-pub fn is_allowed(seed: u64, disk: &SimDisk) -> impl Fn() -> bool + Send + Sync + use<> {
-    let disk = disk.clone();
-    move || match seed % 5 {
+/// Whether a log that opens now reuses segments: never, after some openings, or always.
+pub fn is_on(seed: u64, disk: &SimDisk) -> bool {
+    match seed % 5 {
         0 => false,
         1 => disk.changes() / SWITCH_AFTER % 2 == 1,
         _ => true,

@@ -199,7 +199,7 @@ fn new_setup(
         #[cfg(feature = "testing")]
         probe: crate::fleet::runtime::probe::PROBE.try_with(Arc::clone).ok(),
     };
-    setup.log.reuse_segments(|| true);
+    setup.log.reuse_segments();
     with_scratch(setup)
 }
 
