@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::Membership;
 use quorate::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
@@ -94,14 +95,9 @@ impl Proposals {
         let newest =
             if published.log_id() > applied.membership.log_id() { &*published } else { &applied.membership };
 
-        let configs = Vec::from_iter(newest.membership().rules().map(|rule| rule.voters()));
-        let leaves = |node: &NodeId| match (configs.first(), configs.last()) {
-            (Some(old), Some(new)) => old.contains(node) && !new.contains(node),
-            _ => false,
-        };
-        targets.into_iter().find(|node| {
-            newest.get_node(node).is_none() || leaves(node) || self.local.fleet().is_draining(*node)
-        })
+        targets
+            .into_iter()
+            .find(|node| is_leaving(newest.membership(), *node) || self.local.fleet().is_draining(*node))
     }
 
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
@@ -181,5 +177,39 @@ impl Proposals {
             Some((member, reads)) if reads < version => Err(ProposeError::TooNew { version, member, reads }),
             _ => Ok(()),
         }
+    }
+}
+
+/// Whether the node is no member, or a voter that this joint membership removes.
+fn is_leaving(membership: &Membership<NodeId, Member>, node: NodeId) -> bool {
+    let votes = Vec::from_iter(membership.rules().map(|rule| rule.voters().contains(&node)));
+    membership.get_node(&node).is_none() || matches!(votes[..], [true, .., false])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quorate::rule::Rule;
+
+    use super::*;
+    use crate::api::member::Uid;
+
+    #[test]
+    fn a_voter_leaves_under_each_quorum_rule() {
+        let majority = |voters: &[NodeId]| Rule::Majority(voters.iter().copied().collect());
+        let copies = |voters: &[NodeId]| Rule::copies(2, voters.iter().copied().collect()).unwrap();
+        let leaving = |rules: &[Rule<NodeId>]| {
+            let nodes = BTreeMap::from_iter((1..=6).map(|id| (id, Member::new(Uid(1), "peer"))));
+            let membership = Membership::with_rules(rules.to_vec(), nodes).unwrap();
+            Vec::from_iter((1..=7).filter(|node| is_leaving(&membership, *node)))
+        };
+        // Node 6 is a learner, and node 7 is no member.
+        let (old, new) = ([1, 2, 3, 4], [1, 2, 3, 5]);
+
+        assert_eq!(leaving(&[copies(&old)]), [7]);
+        assert_eq!(leaving(&[majority(&old), majority(&new)]), [4, 7]);
+        assert_eq!(leaving(&[copies(&old), copies(&new)]), [4, 7]);
+        assert_eq!(leaving(&[majority(&old), copies(&new)]), [4, 7]);
     }
 }
