@@ -82,7 +82,8 @@ impl Leadership {
 
     /// Publishes each leader that the library reports.
     pub(crate) async fn follow(&self) -> Infallible {
-        let (mut server, mut leader) = (self.local.raft().role_metrics(), self.local.raft().watch_leader());
+        let mut server = self.local.raft().role_metrics();
+        let mut leader = self.local.raft().watch_leader();
         loop {
             let membership = server.borrow_and_update().membership_config.clone();
             self.contact.know(&membership);

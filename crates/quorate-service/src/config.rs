@@ -696,7 +696,7 @@ fn schedule(
     }
 }
 
-/// Parses `--verify-every`. `None` stands for `never`.
+/// Parses `--verify-every`. Returns `None` for `never`.
 fn verify_interval(text: &str) -> Result<Option<Duration>, ConfigError> {
     if text == "never" {
         return Ok(None);

@@ -34,7 +34,8 @@ impl LeaderConnection {
 
     /// Background task: watches the connections with each leader.
     pub(crate) async fn keep_watching(&self) {
-        let (mut server, mut leaders) = (self.local.raft().role_metrics(), self.local.raft().watch_leader());
+        let mut server = self.local.raft().role_metrics();
+        let mut leaders = self.local.raft().watch_leader();
         loop {
             let changed = tokio::select! {
                 biased;

@@ -31,7 +31,7 @@ const RAISE_DELAY: Duration = Duration::from_secs(3600);
 /// Maximum pause between two surveys of the leader, while the cluster lacks the newest version.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the members that respond have reported. `None` stands for the previous release.
+/// What the members that respond have reported. A member with the previous release sends no report.
 pub(crate) type VersionReports = BTreeMap<NodeId, Option<VersionReport>>;
 
 /// Reports this node's part of the delay, and raises the version as the leader.
