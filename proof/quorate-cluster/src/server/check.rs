@@ -215,11 +215,15 @@ impl World {
         }
         let is_new = self.disk(number).joins || self.disk(number).is_added;
         let is_healthy = self.machine(number).is_healthy(FreeSpace::Plenty) && self.excuse(number).is_none();
-        // After a restore, the members that serve may all belong to another cluster.
-        let cluster = self.model.directory(&uid).cluster;
-        let has_quorum =
-            serving.iter().any(|member| cluster.is_none() || self.model.directory(member).cluster == cluster);
+        let has_quorum = self.shares_cluster(&uid, &serving);
         (is_new && is_healthy && has_quorum && !self.is_stranded(number)).then_some(Promise::Joins)
+    }
+
+    /// Whether one of these members is in the cluster of a node, or may be. After a restore or a recovery, the members that serve may
+    /// all belong to another cluster.
+    fn shares_cluster(&self, uid: &Uid, members: &BTreeSet<Uid>) -> bool {
+        let cluster = self.model.directory(uid).cluster;
+        members.iter().any(|member| cluster.is_none() || self.model.directory(member).cluster == cluster)
     }
 
     /// Whether a node joins by itself, is no member yet, and no voter serves at an address of its `--join`. It cannot find the cluster
@@ -288,7 +292,8 @@ impl World {
     /// What is not true in the report of a node.
     fn lie(&mut self, number: u8, report: &Report, is_ready: bool, must_answer: bool) -> Option<String> {
         let awake = self.awake_uids();
-        let gets_writes = !self.serving().is_empty() && self.model.must_serve(&awake).contains(&report.uid);
+        let gets_writes = self.shares_cluster(&report.uid, &self.serving())
+            && self.model.must_serve(&awake).contains(&report.uid);
         let is_calm = self.is_calm(&report.uid);
         let has_successor = self.model.clusters() == 1 && !self.serving().is_empty();
         let has_moved = self.disk(number).is_on_disk && !self.disk(number).is_log_only;
