@@ -14,7 +14,7 @@ use super::app::App;
 use super::authorize::Grant;
 use super::body::{Counted, ReservedBody};
 use super::error::ApiError;
-use super::headers::check_whole;
+use super::headers::{check_uncoded, check_whole};
 use super::json::BodyLimit;
 use super::memory::{ClientId, Reserved};
 use super::routes::Terms;
@@ -26,6 +26,7 @@ const REQUEST_OVERHEAD: usize = 4 * 1024;
 /// Admits a request if there is memory for it, and limits its body. The body reserves more memory as it arrives.
 pub(super) fn admit(app: &App, terms: &Terms, request: &mut Request) -> Result<Arc<Reserved>, ApiError> {
     check_whole(request)?;
+    check_uncoded(request)?;
     check_length(request, terms.body_max)?;
     let memory = count(app, request);
     if !memory.grow(REQUEST_OVERHEAD.saturating_add(terms.piece_bytes)) {

@@ -1,7 +1,7 @@
 //! What the headers of a request say about its body, and about the response that its client wants (RFC 9110).
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 
 use super::error::ApiError;
 
@@ -12,6 +12,27 @@ pub(super) fn check_whole(request: &Request) -> Result<(), ApiError> {
         return Err(ApiError::invalid(error));
     }
     Ok(())
+}
+
+/// Rejects a compressed body, whose coded bytes would be taken for the value (section 8.4, and section 6.1 of RFC 9112).
+pub(super) fn check_uncoded(request: &Request) -> Result<(), ApiError> {
+    for (name, plain) in [(header::CONTENT_ENCODING, "identity"), (header::TRANSFER_ENCODING, "chunked")] {
+        if !lists_only(request.headers(), &name, plain) {
+            let error = format!(
+                "{name} is not supported, except for {plain}: send the body uncompressed, without this header"
+            );
+            return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "invalid", error));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the lines of a header name no other coding than this one, and that at most once. hyper removes only one layer of chunks.
+fn lists_only(headers: &HeaderMap, name: &HeaderName, coding: &str) -> bool {
+    let entries = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let mut codings = entries.map(<[u8]>::trim_ascii).filter(|entry| !entry.is_empty());
+    codings.next().is_none_or(|first| first.eq_ignore_ascii_case(coding.as_bytes()))
+        && codings.next().is_none()
 }
 
 /// Whether a client prefers a value in JSON to its bytes (section 12.5.1). If it likes both as much, JSON must be named.
@@ -54,6 +75,24 @@ mod tests {
 
     fn accept(lines: &str) -> HeaderMap {
         lines.lines().map(|line| (header::ACCEPT, line.try_into().unwrap())).collect()
+    }
+
+    #[test]
+    fn only_a_body_without_a_coding_is_accepted() {
+        let is_accepted = |name: &str, lines: &str| {
+            let request = lines.lines().fold(Request::builder(), |request, line| request.header(name, line));
+            check_uncoded(&request.body(axum::body::Body::empty()).unwrap()).is_ok()
+        };
+        for lines in ["", " ", "identity", "Identity,"] {
+            assert!(is_accepted("content-encoding", lines), "{lines}");
+        }
+        for lines in ["gzip", "identity, br", "identity\nzstd", "chunked"] {
+            assert!(!is_accepted("content-encoding", lines), "{lines}");
+        }
+        assert!(is_accepted("transfer-encoding", "Chunked"));
+        for lines in ["gzip, chunked", "gzip\nchunked", "chunked, chunked"] {
+            assert!(!is_accepted("transfer-encoding", lines), "{lines}");
+        }
     }
 
     #[test]

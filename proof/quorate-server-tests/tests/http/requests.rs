@@ -130,3 +130,16 @@ async fn a_part_of_a_value_does_not_replace_it() {
     assert_eq!(value.text().await.unwrap(), "0123456789");
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_compressed_body_is_not_stored_as_the_value() {
+    let server = Server::founded().await;
+    let url = format!("http://{}/v1/kv/a", server.address);
+    for (name, coding) in [("content-encoding", "gzip"), ("transfer-encoding", "gzip, chunked")] {
+        let coded = server.http.put(&url).header(name, coding).body("coded").send().await.unwrap();
+        assert_eq!(coded.status(), StatusCode::UNSUPPORTED_MEDIA_TYPE, "{name}");
+        assert!(coded.text().await.unwrap().contains("send the body uncompressed"));
+    }
+    assert_eq!(server.http.get(&url).send().await.unwrap().status(), StatusCode::NOT_FOUND);
+    server.stop().await;
+}
