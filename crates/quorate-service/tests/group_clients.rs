@@ -96,6 +96,8 @@ async fn a_node_without_a_replica_answers() {
             assert_eq!(curl(address, "POST /v1/groups/1/command", &[header], "1").await, (200, total.into()));
         }
     }
+    let (status, text) = pair.curl("GET /v1/groups/1/feed?after=1", &[], "").await;
+    assert!(status == 400 && text.contains("quorate-generation"), "{text}");
     assert_eq!(code(one.propose(&RESERVED).await), "command_refused");
     assert_eq!(code(pair.client().propose(&1).await), "no_route");
     for (group, body, status, part) in [

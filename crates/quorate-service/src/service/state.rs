@@ -198,9 +198,16 @@ async fn feed<S: StateMachine>(
 ) -> Result<Response, ApiError> {
     let mut params = Params::of(&uri)?;
     let after = params.number("after")?;
-    let generation =
-        if matches!(routes.states, ServedStates::Node(_)) { None } else { params.number("generation")? };
+    let has_groups = matches!(routes.states, ServedStates::Groups(_));
+    let generation = if has_groups { params.number("generation")? } else { None };
     params.finish()?;
+    if has_groups && after.is_some() && generation.is_none() {
+        return Err(ApiError::invalid(format!(
+            "after needs the parameter generation, because a group that is created again repeats its indexes: pass the header \
+             {GENERATION_HEADER} of the response that gave you the index"
+        )));
+    }
+
     let limit = limit_of(&headers)?;
     let wait = if after.is_some() { FEED_WAIT_MAX.min(limit / 2) } else { Duration::ZERO };
     tokio::select! {
