@@ -1,9 +1,10 @@
-# Three nodes on one machine, with certificates between them. From the root of the repository:
+# Three nodes on one machine, with certificates and access tokens. From the root of the repository:
 #
 #     docker build -f deploy/Dockerfile -t quorate .
 #     docker compose -f deploy/compose.yaml up --detach
 #     docker compose -f deploy/compose.yaml exec node1 quorate init    # once in the lifetime of the cluster
-#     curl http://localhost:7401/v1/status
+#     docker compose -f deploy/compose.yaml exec node1 quorate status --token-file /tls/admin.token
+#     docker compose -f deploy/compose.yaml cp node1:/tls/ca.pem .     # for clients of https://localhost:7401
 #
 # For one node on each of three machines, give each its own files of `quorate tls issue`, and not the whole folder.
 name: quorate
@@ -11,6 +12,7 @@ name: quorate
 x-node: &node
   image: quorate
   restart: unless-stopped
+  environment: {QUORATE_CA: /tls/ca.pem}
   # A leader transfers leadership before it stops.
   stop_grace_period: 30s
   depends_on:
@@ -20,7 +22,14 @@ x-node: &node
 services:
   certificates:
     image: quorate
-    entrypoint: ["sh", "-c", "test -e /tls/ca.key || { quorate tls init --dir /tls && quorate tls issue 1 2 3 --dir /tls; }"]
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        test -e /tls/ca.key || quorate tls init --dir /tls
+        quorate tls issue 1 2 3 --dir /tls --host node1,node2,node3,localhost,127.0.0.1
+        umask 077
+        test -s /tls/admin.token || head -c 32 /dev/urandom | sha256sum | cut -c 1-64 > /tls/admin.token
     volumes: ["tls:/tls"]
 
   node1:
@@ -29,6 +38,7 @@ services:
       serve --id 1 --data /data --join node1:7500,node2:7500,node3:7500
       --listen 0.0.0.0:7400 --advertise node1:7400 --peer-listen 0.0.0.0:7500 --peer-advertise node1:7500
       --peer-cert /tls/node-1.pem --peer-key /tls/node-1.key --peer-ca /tls/ca.pem
+      --cert /tls/node-1.pem --key /tls/node-1.key --admin-token /tls/admin.token
     ports: ["127.0.0.1:7401:7400"]
     volumes: ["data1:/data", "tls:/tls:ro"]
 
@@ -38,6 +48,7 @@ services:
       serve --id 2 --data /data --join node1:7500,node2:7500,node3:7500
       --listen 0.0.0.0:7400 --advertise node2:7400 --peer-listen 0.0.0.0:7500 --peer-advertise node2:7500
       --peer-cert /tls/node-2.pem --peer-key /tls/node-2.key --peer-ca /tls/ca.pem
+      --cert /tls/node-2.pem --key /tls/node-2.key --admin-token /tls/admin.token
     ports: ["127.0.0.1:7402:7400"]
     volumes: ["data2:/data", "tls:/tls:ro"]
 
@@ -47,6 +58,7 @@ services:
       serve --id 3 --data /data --join node1:7500,node2:7500,node3:7500
       --listen 0.0.0.0:7400 --advertise node3:7400 --peer-listen 0.0.0.0:7500 --peer-advertise node3:7500
       --peer-cert /tls/node-3.pem --peer-key /tls/node-3.key --peer-ca /tls/ca.pem
+      --cert /tls/node-3.pem --key /tls/node-3.key --admin-token /tls/admin.token
     ports: ["127.0.0.1:7403:7400"]
     volumes: ["data3:/data", "tls:/tls:ro"]
 

@@ -1,13 +1,15 @@
-# Three nodes on Kubernetes 1.31 or later, with certificates between them:
+# Three nodes on Kubernetes 1.31 or later, with certificates and access tokens:
 #
 #     quorate tls init
-#     quorate tls issue 1 2 3
-#     kubectl create secret generic quorate-tls --from-file=tls/ca.pem $(printf -- '--from-file=%s ' tls/node-*)
+#     quorate tls issue 1 2 3 --host quorate-clients,quorate-clients.default.svc,quorate-1.quorate,quorate-2.quorate,quorate-3.quorate,127.0.0.1
+#     (umask 077; openssl rand -hex 32 > tls/admin.token)
+#     kubectl create secret generic quorate-tls $(printf -- '--from-file=%s ' tls/ca.pem tls/node-* tls/admin.token)
 #     kubectl apply -f deploy/kubernetes.yaml
 #     kubectl exec quorate-1 -- quorate init    # once in the lifetime of the cluster
+#     kubectl exec quorate-1 -- quorate token create --role write --token-file /tls/admin.token
 #
-# Applications reach the nodes that are ready at quorate-clients:7400. Keep tls/ca.key outside the cluster. To renew certificates, replace the secret:
-# the nodes read it again.
+# With that token and tls/ca.pem, applications reach the nodes that are ready at https://quorate-clients:7400. Keep tls/ca.key outside the
+# cluster. To renew certificates, replace the secret: the nodes read it again.
 #
 # To update the nodes, apply the changed file, and evict each pod. Kubernetes refuses an eviction while another pod is not ready, so this
 # loop waits. Replace `default` by your namespace. If a pod is down and needs the update to start, `kubectl delete` that pod first.
@@ -108,7 +110,11 @@ spec:
             - --peer-cert=/tls/node-$(ID).pem
             - --peer-key=/tls/node-$(ID).key
             - --peer-ca=/tls/ca.pem
+            - --cert=/tls/node-$(ID).pem
+            - --key=/tls/node-$(ID).key
+            - --admin-token=/tls/admin.token
           env:
+            - {name: QUORATE_CA, value: /tls/ca.pem}
             - name: ID
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
@@ -116,9 +122,9 @@ spec:
             - {name: clients, containerPort: 7400}
             - {name: members, containerPort: 7500}
           livenessProbe:
-            httpGet: {path: /healthz, port: clients}
+            httpGet: {path: /healthz, port: clients, scheme: HTTPS}
           readinessProbe:
-            httpGet: {path: /readyz, port: clients}
+            httpGet: {path: /readyz, port: clients, scheme: HTTPS}
             periodSeconds: 5
           resources:
             requests: {cpu: 500m, memory: 512Mi}

@@ -1,6 +1,6 @@
 //! Access tokens: which client may read and write, and who may change the cluster.
 //!
-//! Until the first token exists, every client may do everything. The tokens are replicated, so each node checks requests by
+//! Until the first token exists, every client may do everything, unless the server is locked. The tokens are replicated, so each node checks requests by
 //! itself. Only an [extension](crate::extension) and a fleet can have tokens with a prefix.
 //!
 //! The cluster holds only the SHA-256 digest of a token. A token has 256 random bits, so it cannot be found from its digest
@@ -87,9 +87,7 @@ pub enum AccessError {
     #[error("a token with the role admin covers everything: leave out the prefix, or give it the role write")]
     AdminPrefix,
     /// Without an admin, no token could be created or revoked.
-    #[error(
-        "this is the last token with the role admin: create another one first, or revoke it after all others"
-    )]
+    #[error("this is the last token with the role admin: create another one first")]
     LastAdmin,
     /// There is no token with this id to revoke.
     #[error("there is no token {0}: the command `token list` shows all")]
@@ -139,7 +137,7 @@ impl Token {
 }
 
 impl Tokens {
-    /// Whether there are no tokens, so that every client may do everything.
+    /// Whether there are no tokens, so that a server which is not locked lets every client do everything.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -202,7 +200,7 @@ impl Tokens {
         }
     }
 
-    /// Removes a token. Without any, every client may do everything again.
+    /// Removes a token. Without any, the cluster is as it was before the first one.
     ///
     /// # Errors
     ///

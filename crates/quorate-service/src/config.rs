@@ -176,6 +176,16 @@ pub struct Options {
     #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token: Option<PathBuf>,
+    /// Serve clients without HTTPS on any address, not only on this machine. Unless a proxy provides HTTPS, others can then read data
+    /// and access tokens in transit
+    #[arg(long, help_heading = "Security of clients")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_https: bool,
+    /// Serve clients on any address, not only on this machine, while the cluster has no access tokens; everyone who can connect can then
+    /// read and change all data
+    #[arg(long, help_heading = "Security of clients")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_tokens: bool,
     /// Certificate of this node for other members, as `tls issue` writes it
     #[arg(long, value_name = "FILE", help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -506,6 +516,11 @@ impl Settings {
         self.builder.clone().client_addr(client_addr)
     }
 
+    /// Whether a node has run on the data directory before. Blocks.
+    pub(crate) fn has_identity(&self) -> bool {
+        has_identity(&self.data)
+    }
+
     /// Keeps the default address for members in the data directory, which exists now. So it stays the same if another
     /// version has another default. Blocks.
     ///
@@ -581,11 +596,15 @@ fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
     }
 }
 
+fn has_identity(data: &Path) -> bool {
+    quorate_host::fs::exists(data.join("identity"))
+}
+
 /// The address for members if none is given.
 fn default_peer_listen(data: &Path) -> String {
     match input::read(&data.join(PEER_LISTEN_FILE), FILE_BYTES_MAX) {
         Ok(address) => address.trim().to_owned(),
-        Err(_) if quorate_host::fs::exists(data.join("identity")) => PEER_LISTEN_BEFORE.to_owned(),
+        Err(_) if has_identity(data) => PEER_LISTEN_BEFORE.to_owned(),
         Err(_) => PEER_LISTEN.to_owned(),
     }
 }
@@ -620,6 +639,8 @@ const NAMES: &[&str] = &[
     "cert",
     "key",
     "admin-token",
+    "without-https",
+    "without-tokens",
     "peer-cert",
     "peer-key",
     "peer-ca",
@@ -827,7 +848,7 @@ mod tests {
              skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
              trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\nstop-serving-if-diverged = true\n\
-             hold-cluster-version = true\n";
+             hold-cluster-version = true\nwithout-https = true\nwithout-tokens = true\n";
         let (_dir, path) = file(text);
         let from_file = Options::default().with_file(&path).unwrap();
         let from_flags = given(
@@ -836,7 +857,7 @@ mod tests {
              --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
              --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never --stop-serving-if-diverged \
-             --hold-cluster-version",
+             --hold-cluster-version --without-https --without-tokens",
         );
         assert_eq!(from_file, from_flags);
         let settings = from_file.settings().unwrap();

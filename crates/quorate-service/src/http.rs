@@ -71,6 +71,8 @@ pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 ///
 /// A node reads its log before it starts, which may take minutes. Until [`open`](Self::open), the server responds that
 /// the process is alive and the node is starting.
+///
+/// On an address that is not loopback, the server begins [locked](Self::lock).
 #[derive(Debug)]
 pub struct Server {
     routes: Arc<Routes>,
@@ -118,7 +120,8 @@ impl Server {
         let serving =
             listener::serve(listener, tls, routes.clone(), limits, memory.clone(), closing.subscribe());
         let serving = Some(TokioRuntime::spawn(serving));
-        let (backups, is_locked) = Default::default();
+        let backups = Arc::default();
+        let is_locked = Arc::new(AtomicBool::new(!is_local));
         Self { routes, closing, serving, memory, backups, is_locked, is_local }
     }
 
@@ -187,9 +190,14 @@ impl Server {
         self.is_locked.store(true, Ordering::SeqCst);
     }
 
-    /// Lets every client do everything again while the cluster has no access token.
+    /// Lets every client do everything while the cluster has no access token.
     pub fn unlock(&self) {
         self.is_locked.store(false, Ordering::SeqCst);
+    }
+
+    /// Whether only this machine can connect.
+    pub(crate) fn is_local(&self) -> bool {
+        self.is_local
     }
 
     /// The results of scheduled backups, which the metrics show.

@@ -1,12 +1,14 @@
 //! The guard in front of the routes of an extension, with its defaults.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt as _};
 use quorate_node::Node;
 use quorate_service::access::{AccessError, Token, TokenRole};
 use quorate_service::axum::body::{Body, to_bytes};
-use quorate_service::axum::{Router, extract::DefaultBodyLimit, routing::post};
+use quorate_service::axum::{Router, extract::DefaultBodyLimit, routing::get, routing::post};
 use quorate_service::extension::http::{App, JSON_BYTES_MAX, JsonBody, Terms, guard};
 use quorate_service::extension::{
     BoxFuture, Hosted, MetadataTokens, Profile, TokenChange, TokenRequest, TokenSource,
@@ -31,7 +33,16 @@ impl Hosted for Running {
             Ok::<_, ApiError>(node.propose(bytes.len() as u64).await?.to_string())
         };
         let json = post(async |JsonBody(_): JsonBody<u64>| ()).get("read");
-        guard(Router::new().route("/add", post(add)).route("/json", json), app, |method, _| {
+        let idle = get(async || {
+            Body::from_stream(stream::iter([Ok::<_, Infallible>("first")]).chain(stream::pending()))
+        });
+        let busy = get(async || Body::from_stream(stream::repeat(Ok::<_, Infallible>(vec![0; 65_536]))));
+        let routes = Router::new()
+            .route("/add", post(add))
+            .route("/json", json)
+            .route("/idle", idle)
+            .route("/busy", busy);
+        guard(routes, app, |method, _| {
             let mut terms = Terms::new(method, Some(TokenRole::Write));
             terms.body_max = 4;
             terms
@@ -114,6 +125,21 @@ async fn a_token_that_is_revoked_during_its_upload_does_not_write() {
         statuses.push(finish(stream, body).await.0);
     }
     assert_eq!(statuses, [400, 401, 401]);
+}
+
+#[tokio::test]
+async fn the_revocation_of_a_token_ends_its_streams() {
+    let Leader { address, client, .. } = &serve().await;
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    for path in ["/idle", "/busy"] {
+        let token = client.create_token(TokenRole::Write, "").await.unwrap();
+        let mut stream =
+            http.get(format!("http://{address}{path}")).bearer_auth(token.reveal()).send().await.unwrap();
+        assert!(stream.chunk().await.unwrap().is_some());
+
+        client.revoke_token(token.digest().id()).await.unwrap();
+        assert!(within(stream.bytes()).await.is_err(), "the client must not take {path} for complete");
+    }
 }
 
 #[tokio::test]

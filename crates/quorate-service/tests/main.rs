@@ -9,6 +9,7 @@ mod common;
 mod embedded;
 #[path = "../../quorate-node/tests/common/engine.rs"]
 mod engine;
+mod exposure;
 mod extension;
 mod group_clients;
 mod groups;

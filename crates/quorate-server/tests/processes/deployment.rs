@@ -4,7 +4,9 @@ use std::process::Stdio;
 
 use quorate_node::NodeId;
 use quorate_node::membership::MemberKind;
-use quorate_server::client::{Client, Consistency};
+use quorate_node::tls::ClientTls;
+use quorate_server::client::{Client, ClientError, Consistency};
+use quorate_server::secret::Secret;
 use tempfile::TempDir;
 use tokio::process::Child;
 
@@ -44,6 +46,7 @@ impl Place {
             let output = quorate(&[command, &[tls.to_str().unwrap()]].concat()).await;
             assert!(output.status.success(), "{}", stderr(&output));
         }
+        std::fs::write(tls.join("admin.token"), "0123456789abcdef".repeat(4) + "\n").unwrap();
         let addresses = || [free_address(), free_address(), free_address()];
         Self { dir, clients: addresses(), members: addresses() }
     }
@@ -61,6 +64,16 @@ impl Place {
         text.replace(data, &local(format!("data-{id}"))).replace(tls, &local("tls/".to_owned()))
     }
 
+    /// A client of all nodes, without a token.
+    fn anonymous(&self) -> Client {
+        Client::new(self.clients.clone(), LONG)
+            .with_tls(ClientTls::open(&self.dir.path().join("tls/ca.pem")).unwrap())
+    }
+
+    fn admin(&self) -> Client {
+        self.anonymous().with_token(&Secret::read(&self.dir.path().join("tls/admin.token")).unwrap())
+    }
+
     /// Starts the nodes, bootstraps the cluster as the files say, and restarts a node in order.
     async fn try_out(&self, arguments: impl Fn(usize) -> String) {
         drop(self.form(arguments).await);
@@ -71,16 +84,24 @@ impl Place {
         let start = |id| start(id, &arguments(id));
         let mut nodes = [1, 2, 3].map(start);
         // Without a timeout, the command would give the node only two seconds to start.
-        let output = quorate(&["init", "--server", &self.clients[0], "--timeout", "60"]).await;
+        let ca = self.dir.path().join("tls/ca.pem");
+        let output =
+            quorate(&["init", "--server", &self.clients[0], "--ca", ca.to_str().unwrap(), "--timeout", "60"])
+                .await;
         assert!(output.status.success(), "{}", stderr(&output));
-        let client = Client::new(self.clients.clone(), LONG);
+        let client = self.admin();
         until("three voters", async || voters(&client).await.len() >= 3).await;
         client.put("k", "v".into()).await.unwrap();
+        let refused = self.anonymous().get("k", Consistency::Linearizable).await;
+        assert!(
+            matches!(&refused, Err(ClientError::Refused(body)) if body.code == "unauthorized"),
+            "{refused:?}"
+        );
 
         signal(&nodes[0], "TERM").await;
         assert!(tokio::time::timeout(LONG, nodes[0].wait()).await.unwrap().unwrap().success());
         nodes[0] = start(1);
-        let first = Client::new([self.clients[0].clone()], LONG).pinned(&self.clients[0]);
+        let first = self.admin().pinned(&self.clients[0]);
         let read = first.get("k", Consistency::Linearizable).await.unwrap();
         assert_eq!(read.unwrap().bytes, "v");
         nodes
@@ -112,7 +133,7 @@ async fn the_stateful_set_makes_a_cluster() {
     let mut nodes = place.form(arguments).await;
 
     // The volume of a pod is lost. Its successor has the same command line.
-    let client = Client::new(place.clients.clone(), LONG);
+    let client = place.admin();
     let before = voters(&client).await;
     nodes[1].kill().await.unwrap();
     std::fs::remove_dir_all(place.dir.path().join("data-2")).unwrap();

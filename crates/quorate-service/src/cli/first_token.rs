@@ -50,7 +50,7 @@ pub(super) fn check_name(file: &Path) -> Result<(), Failure> {
     Err(Failure::new(Exit::Usage, "config", message))
 }
 
-/// Provides a token with the role admin, and returns when this node knows that the cluster has one.
+/// Provides a token with the role admin.
 pub(super) async fn provide(file: &Path, hosted: &dyn Hosted) {
     let found = {
         let file = file.to_owned();
@@ -75,11 +75,6 @@ pub(super) async fn provide(file: &Path, hosted: &dyn Hosted) {
         }
     })
     .await;
-    // A follower may not have applied the token yet.
-    let _ = hosted.node().read(|()| ()).await;
-    while hosted.tokens()().is_empty() {
-        sleep(PAUSE).await;
-    }
 }
 
 /// Repeats an attempt until it succeeds.

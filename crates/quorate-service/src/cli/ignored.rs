@@ -53,6 +53,16 @@ pub(super) fn of_node(options: &Options, state: StatePlace, is_log_only: bool) -
             options.insecure_peers && options.peer_cert.is_some(),
             "with --peer-cert, members always connect with TLS",
         ),
+        (
+            "--without-https",
+            options.without_https && options.cert.is_some(),
+            "with --cert, clients always connect with HTTPS",
+        ),
+        (
+            "--without-tokens",
+            options.without_tokens && options.admin_token.is_some(),
+            "with --admin-token, clients always need a token",
+        ),
         ("--state", is_log_only && options.state.is_some(), "a log-only node holds no state"),
         (
             "--priority",
@@ -92,8 +102,11 @@ mod tests {
         let all = "--snapshot-keep 0 --state memory --priority 1 --admin-token t --learner --join a:1 --insecure-peers";
         assert_eq!(ignored(all, StatePlace::Memory, false), "");
         assert_eq!(ignored(all, StatePlace::Memory, true), "--state --priority --admin-token");
-        let idle = "--learner --insecure-peers --peer-cert c";
-        assert_eq!(ignored(idle, StatePlace::Memory, false), "--learner --insecure-peers");
+        let idle = "--learner --insecure-peers --peer-cert c --without-https --cert c --without-tokens --admin-token t";
+        assert_eq!(
+            ignored(idle, StatePlace::Memory, false),
+            "--learner --insecure-peers --without-https --without-tokens"
+        );
         assert_eq!(ignored("--snapshot-keep 0", StatePlace::Disk, false), "--snapshot-keep");
     }
 }

@@ -1,6 +1,7 @@
 //! `serve`: runs a node until it is asked to stop.
 
 pub(crate) mod embedded;
+mod exposure;
 
 use std::future::Future;
 use std::io::{ErrorKind, Read as _};
@@ -204,13 +205,14 @@ async fn serve(
         () = &mut end => return Ok(None),
     };
     let local = listener.address;
+    exposure::check(application.name(), local, options, settings)?;
     let client_addr = client_addr(settings, local);
     // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.
     let https = tokio::select! {
         https = open_certificate(settings) => https?,
         () = &mut end => return Ok(None),
     };
-    let server = serve_clients(application, listener, local, https.clone());
+    let server = Server::start_on(listener, https.clone(), application.profile());
     let builder = builder(settings, &client_addr, https, thread.is_some() && !application.is_short());
     // In a task of its own, so that a disk that hangs does not keep the process from ending.
     let starting = spawn(thread, application.start(builder, state));
@@ -262,8 +264,10 @@ fn open(
     for warning in ignored::of_node(options, state, node.is_log_only()) {
         warn!("{warning}");
     }
-    if settings.admin_token.is_some() && !node.is_log_only() {
+    if exposure::needs_tokens(server, options) {
         server.lock();
+    } else {
+        server.unlock();
     }
     server.host(hosted.clone());
     let backups = server.backups();
@@ -287,7 +291,7 @@ async fn supervise(
     tokio::select! {
         () = check_advertised(options) => Ok(None),
         failure = begin(settings, node) => Err(failure),
-        () = provide_token(settings, hosted, server) => Ok(None),
+        Err(failure) = provide_tokens(server, hosted, options, settings) => Err(failure),
         cause = hosted.work() => Err(Failure::new(Exit::Failed, "task", cause)),
         reason = node.stopped() => Ok(Some(reason)),
         () = back_up(settings, hosted, &backups) => Ok(None),
@@ -337,20 +341,6 @@ fn follow_memory_limit(settings: &Settings) {
     }
 }
 
-fn serve_clients(
-    application: &dyn Application,
-    listener: Listener,
-    local: SocketAddr,
-    https: Option<ServerTls>,
-) -> Server {
-    if https.is_none() && !local.ip().is_loopback() {
-        warn!(
-            "clients connect without TLS: others can read data and access tokens on the way; use --cert and --key"
-        );
-    }
-    Server::start_on(listener, https, application.profile())
-}
-
 /// Reads the certificate for clients, if there is one.
 async fn open_certificate(settings: &Settings) -> Result<Option<ServerTls>, Failure> {
     let Some((cert, key)) = settings.https.clone() else { return Ok(None) };
@@ -386,14 +376,24 @@ async fn begin(settings: &Settings, node: &Node<()>) -> Failure {
     std::future::pending().await
 }
 
-/// Provides the access token of `--admin-token`, and then serves clients. Never returns.
-async fn provide_token(settings: &Settings, hosted: &dyn Hosted, server: &Server) {
+/// Provides the access token of `--admin-token`. Without that option, fails if the node needs tokens, and its cluster has none.
+async fn provide_tokens(
+    server: &Server,
+    hosted: &dyn Hosted,
+    options: &Options,
+    settings: &Settings,
+) -> Result<(), Failure> {
     // A log-only node serves no clients, and does not know whether there are tokens.
-    if let Some(file) = settings.admin_token.as_ref().filter(|_| !hosted.node().is_log_only()) {
-        first_token::provide(file, hosted).await;
-        server.unlock();
+    if hosted.node().is_log_only() {
+        return Ok(());
     }
-    std::future::pending().await
+
+    if let Some(file) = &settings.admin_token {
+        first_token::provide(file, hosted).await;
+    } else if exposure::needs_tokens(server, options) {
+        exposure::check_cluster(hosted).await?;
+    }
+    Ok(())
 }
 
 /// Reads the certificates again when the process gets SIGHUP. Never returns.
@@ -421,7 +421,8 @@ fn announce(name: &str, settings: &Settings, node: &Node<()>, client_addr: &str)
         status.peer_addr,
         settings.data.display()
     )]);
-    let server = quoted(client_addr);
+    let ca = if settings.https.is_some() { " --ca CA_FILE" } else { "" };
+    let server = format!("{}{ca}", quoted(client_addr));
     match status.cluster_id {
         Some(cluster) => output::announce([format!("it belongs to cluster {cluster}")]),
         // The node may have lost its disk, so do not suggest a second cluster.

@@ -114,10 +114,13 @@ async fn create(
 
 /// Revokes a token whose secret could not be written.
 async fn take_back(client: &Client, secret: &Secret, role: TokenRole, failure: Failure) -> Failure {
-    // The first token is the only one that can revoke it.
-    let client = if role == TokenRole::Admin { client.with_token(secret) } else { client.clone() };
     let id = secret.digest().id();
-    match client.revoke_token(id).await {
+    let mut revoked = client.revoke_token(id).await;
+    if revoked.is_err() && role == TokenRole::Admin {
+        // The first token is the only one that can revoke it.
+        revoked = client.with_token(secret).revoke_token(id).await;
+    }
+    match revoked {
         Ok(()) => failure,
         Err(error) => failure.with_note(&format!(
             "token {id} exists, but its secret is lost, and it cannot be revoked now ({error}): if no other token has the role \

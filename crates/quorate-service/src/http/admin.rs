@@ -222,6 +222,12 @@ async fn revoke_token(
 ) -> Answer<Done> {
     let token =
         body.id.parse().map_err(|error| ApiError::invalid(format!("the id of the token: {error}")))?;
+    // A revocation takes effect only while the token of its client exists. So this rule keeps the last token, also if two admins revoke
+    // each other at once. Without any token, the next start with `--admin-token` would make the revoked one in that file valid again.
+    if app.authorizer.is_locked() && grant.id() == Some(token) {
+        let error = "a token cannot revoke itself, because this node needs tokens: use another admin token for this request";
+        return Err(ApiError::conflict("own_token", error));
+    }
     change_tokens(&app, &headers, &grant, id, TokenChange::Revoke(token)).await
 }
 

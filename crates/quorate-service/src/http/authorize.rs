@@ -1,6 +1,6 @@
 //! Whether the access token of a client has the role that its request needs.
 //!
-//! A request is checked when it arrives, and [again](super::revocable) while its body does. An application with prefixes checks those
+//! A request is checked when it arrives, and [again](super::revocable) while its body arrives or its response streams. An application with prefixes checks those
 //! later, against the tokens that exist then.
 
 use std::sync::Arc;
@@ -74,9 +74,8 @@ pub(super) async fn authorize(app: &App, terms: &Terms, request: &mut Request) -
         return Some(ApiError::new(StatusCode::FORBIDDEN, "forbidden", error).into_response());
     }
 
-    // The extractor `Admin` also runs before the body is read.
-    if terms.is_checked_once || role == TokenRole::Admin {
-        *request.body_mut() = RevocableBody::body(std::mem::take(request.body_mut()), app, &grant);
+    if terms.has_revocable_bodies() {
+        *request.body_mut() = RevocableBody::request(std::mem::take(request.body_mut()), app, &grant);
     }
     request.extensions_mut().insert(grant);
     None
@@ -125,6 +124,11 @@ impl Authorizer {
         (self.tokens)()
     }
 
+    /// Whether clients are refused while the cluster has no token.
+    pub(super) fn is_locked(&self) -> bool {
+        self.is_locked.load(Ordering::SeqCst)
+    }
+
     async fn grant(
         &self,
         app: &App,
@@ -136,7 +140,7 @@ impl Authorizer {
         if terms.is_checked_once {
             self.confirm(app, headers, &grant, terms.is_read).await?;
         }
-        if grant.0.is_none() && !terms.is_served_locked && self.is_locked.load(Ordering::SeqCst) {
+        if grant.0.is_none() && !terms.is_served_locked && self.is_locked() {
             return Err(ApiError::locked());
         }
         Ok(grant)

@@ -79,8 +79,8 @@ impl ApiError {
 
     /// The error for a client that has to wait for the first access token.
     pub(super) fn locked() -> Self {
-        let error = "this node was started with --admin-token, and the cluster has no access token yet: try again after \
-                     the command `init`; if this stays, the log of the node says why it cannot create the token";
+        let error = "this node serves clients only with access tokens, and the cluster has none yet: a node with --admin-token \
+                     creates the first one after the command `init`, or logs why it cannot";
         let mut this = Self::unavailable("no_token_yet", error);
         this.body.retry_after_ms = Some(STARTING_RETRY_AFTER_MS);
         this

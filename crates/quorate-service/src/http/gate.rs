@@ -16,8 +16,9 @@ use tracing::{Instrument as _, Span};
 
 use super::admit::{admit, check_cluster, count, finish};
 use super::app::App;
-use super::authorize::authorize;
+use super::authorize::{Grant, authorize};
 use super::nested::route_of;
+use super::revocable::RevocableBody;
 use super::routes::TermsTable;
 
 /// The layer.
@@ -82,9 +83,17 @@ impl Service<Request> for GatedRoute {
                 Err(error) => return Ok(error.into_response()),
             };
 
+            let grant = if terms.has_revocable_bodies() {
+                request.extensions().get::<Grant>().cloned()
+            } else {
+                None
+            };
             let span = span_of(&request);
             let handled = route.clone().call(request).instrument(span.clone());
-            let response = handled.await?;
+            let mut response = handled.await?;
+            if let Some(grant) = grant {
+                response = RevocableBody::response(response, app, grant);
+            }
 
             let may_refuse = terms.is_read && *admission == Admission::Required;
             let response = finish(app, response, memory, may_refuse);

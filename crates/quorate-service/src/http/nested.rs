@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, MatchedPath, NestedPath, Request};
@@ -25,7 +26,8 @@ impl Server {
     /// A server that gets its requests through [`router`](Self::router), from a socket at `address`.
     pub(crate) fn nested(profile: &'static Profile, address: SocketAddr, closing: Sender<bool>) -> Self {
         let (routes, is_local) = (Arc::new(Routes::new(profile)), address.ip().is_loopback());
-        let (backups, is_locked) = Default::default();
+        let backups = Arc::default();
+        let is_locked = Arc::new(AtomicBool::new(!is_local));
         Self { routes, closing, serving: None, memory: Memory::allowed(), backups, is_locked, is_local }
     }
 

@@ -42,7 +42,7 @@ pub struct Terms {
     pub is_served_locked: bool,
     /// Whether the state machine does not check the token again, so that this node must know the newest tokens. This is the
     /// default. Turn it off only if `apply` checks the token: a follower that lags would admit the write of a revoked one.
-    /// While it is on, reading the body fails once this node has applied a revocation. A write in flight may still take effect.
+    /// While it is on, reading the body fails once this node has applied a revocation, and a streaming response ends. A write in flight may still take effect.
     pub is_checked_once: bool,
     /// Maximum size of the body, in bytes. A body in chunks fails when its handler reads more.
     pub body_max: usize,
@@ -67,6 +67,11 @@ impl Terms {
             is_read,
             piece_bytes: 0,
         }
+    }
+
+    /// Whether the handler checks the token at most once, at its beginning, as the extractor `Admin` does.
+    pub(super) fn has_revocable_bodies(&self) -> bool {
+        self.is_checked_once || self.role == Some(TokenRole::Admin)
     }
 
     /// A route that is not listed needs an admin, so that a new one is not open by mistake.

@@ -11,8 +11,8 @@ use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;
 
 use super::{
-    DRAIN_TIMEOUT, ServeArgs, builder, client_addr, follow_memory_limit, open, shut_down, spawn, stopped,
-    supervise,
+    DRAIN_TIMEOUT, ServeArgs, builder, client_addr, exposure, follow_memory_limit, open, shut_down, spawn,
+    stopped, supervise,
 };
 use crate::application::{Application, Hosted};
 use crate::cli::exit::{Exit, Failure};
@@ -138,6 +138,8 @@ impl<H: Send + 'static> Embedded<H> {
         if let Some((_, error)) = mistakes.into_iter().find(|(is_made, _)| *is_made) {
             return Err(Failure::new(Exit::Usage, "config", error));
         }
+        exposure::check_embedded(address, &options, &settings)?;
+
         let state = place(application, options.state, settings.state)?;
         follow_memory_limit(&settings);
         let thread = (!application.has_groups()).then(ProtocolThread::start).transpose()?.map(Arc::new);
