@@ -205,7 +205,8 @@ mod tests {
             Vec::from_iter((1..=7).filter(|node| is_leaving(&membership, *node)))
         };
         // Node 6 is a learner, and node 7 is no member.
-        let (old, new) = ([1, 2, 3, 4], [1, 2, 3, 5]);
+        let old = [1, 2, 3, 4];
+        let new = [1, 2, 3, 5];
 
         assert_eq!(leaving(&[copies(&old)]), [7]);
         assert_eq!(leaving(&[majority(&old), majority(&new)]), [4, 7]);
