@@ -9,8 +9,6 @@ use crate::range_log::RangeLog;
 use crate::tree::{Balance, Cursor, Document, Kind, Node, NodeSet, Tree};
 use crate::{Error, Result};
 
-/// Maximum names that a reader writes in a struct. More of them are the keys of a map, which share their trials.
-const FIELDS_MAX: usize = 128;
 /// The bit of [`Child::rank`] that sorts the named children last.
 const NAMED: u64 = 1 << 63;
 
@@ -25,9 +23,12 @@ pub(crate) struct Comparison<'a> {
     pub(crate) with_other_role: NodeSet,
     /// The nodes in which the reader writes a further field.
     pub(crate) extended: NodeSet,
-    /// The nodes in which the reader writes more than [`FIELDS_MAX`] children.
+    /// The nodes in which the reader writes [many children](Node::has_many_children).
     maps: NodeSet,
 }
+
+/// Gets a changed node, its bytes, and the bytes that the reader writes in its place.
+pub(crate) type OnChange<'a> = &'a mut dyn FnMut(&Node, &[u8], &[u8]);
 
 /// How to find out whether a reader ignores a node.
 pub(crate) struct Trials<'a> {
@@ -77,7 +78,7 @@ struct Child {
 }
 
 impl<'a> Comparison<'a> {
-    pub(crate) fn new(ours: Document<'a>, theirs: Document) -> Result<Self> {
+    pub(crate) fn new(ours: Document<'a>, theirs: Document, on_change: OnChange) -> Result<Self> {
         if u32::try_from(ours.bytes.len().max(theirs.bytes.len())).is_err() {
             return Err(Error::new("a value of 4 GiB or more must be written as this program writes it"));
         }
@@ -102,7 +103,7 @@ impl<'a> Comparison<'a> {
             extended: NodeSet::default(),
             maps: NodeSet::default(),
         };
-        comparison.compare(&theirs.ordered(balance)?);
+        comparison.compare(&theirs.ordered(balance)?, on_change);
         // The trials need the memory, and no order.
         comparison.tree.document.balance = None;
         Ok(comparison)
@@ -182,9 +183,9 @@ impl<'a> Comparison<'a> {
         Ok(planned)
     }
 
-    fn compare(&mut self, other: &Tree) {
+    fn compare(&mut self, other: &Tree, on_change: OnChange) {
         let mut levels = Vec::new();
-        self.compare_nodes(self.tree.root, other.root, &mut levels);
+        self.compare_nodes(self.tree.root, other.root, other, &mut levels, on_change);
         while let Some(level) = levels.last_mut() {
             let Some((node, twin)) = self.next_pair(level, other) else {
                 levels.pop();
@@ -195,17 +196,25 @@ impl<'a> Comparison<'a> {
                     self.with_other_role.insert(&node);
                     self.changed.insert(&node);
                 }
-                _ => self.compare_nodes(node, twin, &mut levels),
+                _ => self.compare_nodes(node, twin, other, &mut levels, on_change),
             }
         }
     }
 
-    fn compare_nodes(&mut self, node: Node, twin: Node, levels: &mut Vec<Level>) {
-        if twin.child_count > FIELDS_MAX {
+    fn compare_nodes(
+        &mut self,
+        node: Node,
+        twin: Node,
+        other: &Tree,
+        levels: &mut Vec<Level>,
+        on_change: OnChange,
+    ) {
+        if twin.has_many_children() {
             self.maps.insert(&node);
         }
         if node.own != twin.own || node.unnamed_count != twin.unnamed_count {
             self.changed.insert(&node);
+            on_change(&node, self.tree.value(&node), other.value(&twin));
         } else if node.child_count > 0 {
             levels.push(Level { ours: Siblings::of(&node), theirs: Siblings::of(&twin) });
         }

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cbor::{Input, Scalar, mix};
-use crate::walker::{Container, Content, Observer, Step, Walk, Walker, walk_compact, write};
+use crate::walker::{Container, Content, Observer, Step, Walk, Walked, Walker, walk_compact, write};
 use crate::{Digest, Error, Result, default_marks, encode};
 
 /// As [`digest`](crate::digest), but [`Digest::fields`] also differs if a value has gained or lost a compact form.
@@ -15,16 +15,16 @@ use crate::{Digest, Error, Result, default_marks, encode};
 ///
 /// As [`digest`](crate::digest).
 pub fn comparison_digest<T: Serialize>(value: &T) -> Result<Digest> {
-    let walked = walk_compact(&value)?;
-    Ok(Digest { fields: walked.digest.fields.wrapping_add(walked.two_form_count), ..walked.digest })
+    Ok(with_forms(&walk_compact(&value)?))
 }
 
-/// As [`comparison_digest`], but the order of each list counts. That of a map, a `HashSet` or a `BinaryHeap` does not.
+/// The [`comparison_digest`] of a value, and a digest in which the order of each list counts too. That of a map, a `HashSet` or a
+/// `BinaryHeap` does not.
 ///
 /// # Errors
 ///
 /// As [`digest`](crate::digest).
-pub fn ordered_digest<T: Serialize>(value: &T) -> Result<Digest> {
+pub fn ordered_digest<T: Serialize>(value: &T) -> Result<(Digest, u64)> {
     walk_in_order(&value, true).or_else(|_| walk_in_order(&value, false))
 }
 
@@ -37,10 +37,14 @@ pub fn request_digest<T: Serialize + DeserializeOwned + 'static>(value: &T) -> R
     digest_without_defaults(&value, &encode(value)?.bytes)
 }
 
-fn walk_in_order(value: &dyn Walk, is_compact: bool) -> Result<Digest> {
+fn walk_in_order(value: &dyn Walk, is_compact: bool) -> Result<(Digest, u64)> {
     let mut hasher = OrderedHasher::default();
     let walked = Walker::observed(&mut hasher, is_compact).run(value)?;
-    Ok(Digest { values: hasher.result, fields: walked.digest.fields.wrapping_add(walked.two_form_count) })
+    Ok((with_forms(&walked), hasher.result))
+}
+
+fn with_forms(walked: &Walked) -> Digest {
+    Digest { fields: walked.digest.fields.wrapping_add(walked.two_form_count), ..walked.digest }
 }
 
 fn digest_without_defaults(value: &dyn Walk, encoded: &[u8]) -> Result<u64> {

@@ -15,7 +15,8 @@ pub struct Error(Box<(Cause, String)>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    Lost(Vec<String>),
+    /// What happens to the value, and at which paths.
+    Lost(&'static str, Vec<String>),
     MissingField(&'static str),
     UnknownField(String),
     Other(String),
@@ -29,7 +30,7 @@ impl Error {
 
     /// All paths that the reader would lose or change, sorted. Empty for other errors.
     pub fn lost(&self) -> &[String] {
-        if let Cause::Lost(paths) = self.cause() { paths } else { &[] }
+        if let Cause::Lost(_, paths) = self.cause() { paths } else { &[] }
     }
 
     /// Turns lost paths into an error.
@@ -38,7 +39,12 @@ impl Error {
     ///
     /// If there is a path.
     pub fn refuse_lost(paths: Vec<String>) -> Result<(), Self> {
-        if paths.is_empty() { Ok(()) } else { Err(Self::of(Cause::Lost(paths))) }
+        Self::refuse("decoding loses or changes the value", paths)
+    }
+
+    /// As [`refuse_lost`](Self::refuse_lost), for a certain kind of loss.
+    pub(crate) fn refuse(loss: &'static str, paths: Vec<String>) -> Result<(), Self> {
+        if paths.is_empty() { Ok(()) } else { Err(Self::of(Cause::Lost(loss, paths))) }
     }
 
     #[cold]
@@ -68,9 +74,9 @@ impl Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut paths = std::slice::from_ref(&self.0.1);
         match self.cause() {
-            Cause::Lost(lost) => {
+            Cause::Lost(loss, lost) => {
                 paths = lost;
-                f.write_str("decoding loses or changes the value")
+                f.write_str(loss)
             }
             Cause::MissingField(name) => write!(f, "missing field `{name}`"),
             Cause::UnknownField(name) => write!(f, "unknown field `{name}`"),

@@ -20,8 +20,7 @@
 //!
 //! | subject | items |
 //! |---|---|
-//! | commands and responses | [`encode`], [`decode`], [`json`] |
-//! | queries, answers and events | [`one_way`] |
+//! | commands, responses, queries, answers and events | [`encode`], [`decode`], [`json`] |
 //! | first use of a field or variant | [`Encoded::names`], [`example`] |
 //! | states | [`StateHeader`], [`write_stream`], [`read_stream`] |
 //! | comparison | [`digest`], [`ordered_digest`], [`request_digest`], [`check_same`], [`Outline`] |
@@ -69,7 +68,6 @@ mod error;
 mod index;
 pub mod json;
 mod loss;
-pub mod one_way;
 mod outline;
 mod range_log;
 mod state;

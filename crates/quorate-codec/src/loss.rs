@@ -127,6 +127,7 @@ fn loss(bytes: &[u8], again: Walked, recode: Recode) -> Result<Loss> {
     let comparison = Comparison::new(
         Document::new(bytes, &Cbor, &key_marks),
         Document::new(&again.bytes, &Cbor, &again.key_marks),
+        &mut |_, _, _| (),
     )?;
     let Comparison { tree, missing, changed, with_other_role, .. } = &comparison;
     let digest = again.digest;

@@ -14,6 +14,8 @@ use crate::{DEPTH_MAX, Error, Result};
 /// Maximum lost paths that are reported, and maximum bytes of a name in them. The keys of a map can give each entry its own path.
 const PATHS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 100;
+/// Maximum names in a struct. More of them are the keys of a map.
+const FIELDS_MAX: usize = 128;
 /// A node is stored if it has this many bytes outside of stored descendants. This bounds the cost of parsing any other node again.
 const STORED_BYTES_MIN: usize = 256;
 /// Maximum size of a document whose nodes are all stored.
@@ -327,6 +329,11 @@ impl Node {
 
     pub(crate) fn is_named(&self) -> bool {
         self.name != 0
+    }
+
+    /// Whether it has more children than a struct has fields. These children share their trials.
+    pub(crate) fn has_many_children(&self) -> bool {
+        self.child_count > FIELDS_MAX
     }
 
     /// Hash of the path and of the content without the children.

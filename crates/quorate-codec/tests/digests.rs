@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use quorate_codec::{ordered_digest, request_digest};
+use quorate_codec::{comparison_digest, ordered_digest, request_digest};
 use serde::{Deserialize, Serialize};
 
 #[test]
@@ -13,6 +13,8 @@ fn the_order_of_lists_counts_and_that_of_hash_tables_does_not() {
     let set = || HashSet::<u8>::from_iter(0..50);
     let map = || HashMap::<u8, _>::from_iter((0..50).map(|key| (key, set())));
     assert_eq!(ordered_digest(&map()), ordered_digest(&map()));
+    let value = (map(), vec![1_u8; 5000], std::net::Ipv4Addr::LOCALHOST);
+    assert_eq!(ordered_digest(&value).unwrap().0, comparison_digest(&value).unwrap());
 }
 
 #[test]

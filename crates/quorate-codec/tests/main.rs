@@ -6,7 +6,6 @@ mod digests;
 mod format;
 mod generators;
 mod json;
-mod one_way;
 mod values;
 
 use quorate_codec::{Error, StateHeader, decode, encode, read_stream, write_stream};

@@ -31,6 +31,11 @@ pub fn warn_of(dir: &Path) {
     }
 }
 
+/// Whether a sync in this directory leaves the data in the cache of the drive, as it does on UFS of FreeBSD.
+pub fn lacks_cache_flush(dir: &Path) -> bool {
+    name(dir).as_deref() == Some("ufs")
+}
+
 /// Makes btrfs write the files of a data directory in place, so that the node can use the space that it reserves in them when
 /// the disk is full. Later files and folders inherit this.
 #[cfg(target_os = "linux")]

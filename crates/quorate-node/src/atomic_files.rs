@@ -145,9 +145,9 @@ pub(crate) fn without_checksum(text: &str) -> Option<&str> {
     (u32::from_str_radix(checksum, 16).ok()? == crc32c::crc32c(lines.as_bytes())).then_some(lines)
 }
 
-/// Writes a file durably. If the file exists, its space is reused.
+/// Writes a file durably. If the file exists, its space is reused. A new one is private: it may quote values of commands.
 pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().create(true).write(true).open(path)?;
+    let mut file = OpenOptions::new().create(true).write(true).mode(0o600).open(path)?;
     file.write_all(content)?;
     file.set_len(content.len() as u64)?;
     file.sync_all()

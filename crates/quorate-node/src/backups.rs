@@ -69,14 +69,14 @@ impl BackupTaker {
         if self.has_groups.load(Ordering::Relaxed) {
             return Err(BackupError::HasGroups);
         }
-        // Fails on a log-only node, and on an outvoted one with `stop_serving_if_diverged`.
+        // Fails on a log-only node, and on an outvoted one.
         self.reads.wait_linearizable(within).await?;
         let (Some(cluster_id), Some(wanted)) = (self.local.cluster_id(), self.local.state().applied()) else {
             return Err(ReadError::Uninitialized.into());
         };
         let state = self.local.state();
         let differs = state.audit().record().replay_mismatch.is_some();
-        let differs = differs || state.divergences.lock().contains_key(&MAIN);
+        let differs = differs || state.divergences.get(MAIN).is_some();
         if differs {
             tracing::warn!("taking a backup of a state that may be wrong; see the alarm `diverged`");
         }
@@ -103,6 +103,16 @@ impl BackupTaker {
                 taken => drop(taken?),
             }
         }
+    }
+
+    /// As [`backup`](Self::backup), also of a state that is outvoted.
+    pub(crate) async fn force_backup(&self, within: Duration) -> Result<Backup, BackupError> {
+        if self.local.state().divergences.serves(MAIN) || self.has_groups.load(Ordering::Relaxed) {
+            return self.backup(within).await;
+        }
+        self.reads.catch_up(within).await?;
+        tracing::warn!("taking a forced backup of a state that the majority has outvoted");
+        self.backup_of_view(self.local.cluster_id().ok_or(ReadError::Uninitialized)?).await
     }
 
     fn type_record(&self) -> Option<TypeRecord> {

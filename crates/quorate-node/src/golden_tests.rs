@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::attributes::{Attributes, AttributesChange, QuorumRule};
 use crate::api::error::{MembershipError, NotAccepted, OutcomeUnknown, ProposeError, StopReason};
+use crate::api::idempotency_key::IdempotencyKey;
 use crate::api::member::{ClusterId, EntryId, Member, Uid};
 use crate::api::membership_change::MembershipChange;
 use crate::api::status::{MemberKind, MemberStatus, Members, Tombstone};
@@ -25,11 +26,12 @@ use crate::cluster::messages::{BootstrapObjection, CommandBatch, TimeBroadcast, 
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
-    ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, decode, encode,
+    ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, SessionReply, decode, encode,
 };
 use crate::state::application::serde_snapshot::in_memory;
 use crate::state::application::state_machine::Snapshot;
 use crate::state::records::header::{FrozenState, read_header};
+use crate::state::records::idempotency::{KeyedRequest, request_digest};
 use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_metadata::{decode_row, encode_row};
 use crate::state::records::raft_types::{AppliedPosition, EntryPayload, LogId, NodeConfig};
@@ -372,6 +374,39 @@ fn later_cluster_versions_are_written_and_read_as_their_golden_files() {
 }
 
 #[test]
+fn requests_of_cluster_version_6_are_written_and_read_as_their_golden_files() {
+    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX).unwrap();
+    let digest = request_digest::<u64>(&[300]).unwrap();
+    let key = IdempotencyKey { part: 1, ..IdempotencyKey::new(None, "key").unwrap() };
+    let commands = [
+        ("digested", command.clone().with_digest(digest)),
+        ("stamped", command.clone().with_empty_stamp().with_digest(digest)),
+        (
+            "next",
+            command.with_key(&KeyedRequest { key, digest, needs_time: false }).unwrap().after_previous(),
+        ),
+    ];
+    let replies = [
+        ("reply", SessionReply { requested: Some(digest), ..ApplyReply::Tagged("a".into()).into() }),
+        ("earlier-failed", ApplyReply::EarlierFailed.into()),
+    ];
+
+    let mut written = BTreeMap::new();
+    written.extend(
+        commands.iter().map(|(name, command)| ((*name).to_owned(), encode(command).unwrap().to_vec())),
+    );
+    written.extend(replies.iter().map(|(name, reply)| ((*name).to_owned(), encode(reply).unwrap().to_vec())));
+    golden::check(&folder("requests-6"), &written).unwrap();
+
+    for (name, _) in commands {
+        assert_eq!(decode::<LogCommand>(&written[name]).unwrap().decode(), Ok(300_u64));
+    }
+    for (name, reply) in replies {
+        assert_eq!(decode(&written[name]), Ok(reply));
+    }
+}
+
+#[test]
 fn entries_of_every_version_are_read() {
     check_read("entry-2", entries(2));
     check_read("entry-3", entries(3));
@@ -387,5 +422,5 @@ fn a_command_in_a_newer_envelope_is_refused() {
     let mut newer = encode(&command(Format::Postcard)).unwrap().to_vec();
     newer[0] = 9;
     let error = decode::<LogCommand>(&newer).unwrap().decode::<u64>().unwrap_err();
-    assert_eq!(error, "its envelope has version 9, this program reads 2 to 4 and 8");
+    assert_eq!(error, "its envelope has version 9, this program reads 2 to 4, 8, and 10 to 12");
 }

@@ -164,6 +164,9 @@ impl<S: StateMachine> Node<S> {
     ///
     /// Never waits for the network, and works without a leader. Keep `read` short: commands wait for it. With a state on
     /// disk, the calling thread waits for the present transaction. Do not call this within another read: that can deadlock.
+    ///
+    /// It cannot fail, so it also shows a state that a majority has outvoted. Ask [`is_serving`](Self::is_serving) before you pass the result
+    /// on; the routes of a service do that.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         let _no_transaction = S::IS_ON_DISK.then(|| self.state.transactions.read_blocking());
         read(&self.state.read())
@@ -204,13 +207,15 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// As [`propose_many`](Self::propose_many), with one key as for [`propose_with_key`](Self::propose_with_key). Each command counts as
-    /// a key. A retry must have the same commands, and applies those that were not applied before. These then follow the later commands
-    /// of the batch: use one command for changes whose order matters. A batch must fit the limits on proposals in flight, or no retry
-    /// completes it.
+    /// a key.
+    ///
+    /// The batch ends at the first command that is not applied: the later ones get [`NotAccepted::EarlierFailed`]. A retry must have the same
+    /// commands, and continues there. So the commands are applied in their order, however often the batch is sent. A batch must fit the
+    /// limits on proposals in flight, or no retry completes it.
     ///
     /// # Errors
     ///
-    /// That of the first command, or of one that cannot be encoded. The others were not proposed then.
+    /// That of the first command, or of one that is too large or cannot be encoded. The others were not proposed then.
     pub async fn propose_many_with_key(
         &self,
         key: IdempotencyKey,
@@ -236,7 +241,8 @@ impl<S: StateMachine> Node<S> {
     ///
     /// # Errors
     ///
-    /// As [`propose`](Self::propose), and [`ProposeError::Expired`].
+    /// As [`propose`](Self::propose), and [`ProposeError::Expired`]. [`NotAccepted::Reused`] if the id came with another command before.
+    /// Commands are compared as in [`propose_with_key`](Self::propose_with_key).
     pub async fn propose_for_client(
         &self,
         id: Option<RequestId>,
@@ -258,7 +264,7 @@ impl<S: StateMachine> Node<S> {
         let within = self.request_timeout();
         let mut encoded = Vec::with_capacity(commands.len());
         for (id, command) in commands {
-            encoded.push((id, self.encode(command, 0)));
+            encoded.push((id, self.encode_request(id, command)));
         }
 
         let results = self.inner.propose_many(encoded, within).await;
@@ -271,7 +277,7 @@ impl<S: StateMachine> Node<S> {
         id: Option<RequestId>,
         within: Duration,
     ) -> Result<S::Response, ProposeError> {
-        let encoded = self.encode(command, 0)?;
+        let encoded = self.encode_request(id, command)?;
         let result = self.inner.propose(encoded, id, within).await;
         self.decode(result)
     }
@@ -765,6 +771,15 @@ impl<S: StateMachine> Node<S> {
         self.inner.backup(self.request_timeout()).await
     }
 
+    /// As [`backup`](Self::backup), also if a majority has outvoted the state of this node. Use it to rescue a minority that was right.
+    ///
+    /// # Errors
+    ///
+    /// As [`backup`](Self::backup), except for [`ReadError::Diverged`].
+    pub async fn force_backup(&self) -> Result<Backup, BackupError> {
+        self.inner.force_backup(self.request_timeout()).await
+    }
+
     /// Takes a [`backup`](Self::backup), and writes it to this file, which appears once it is complete, verified and
     /// durable. Returns what it holds. [`restore`](crate::recovery::restore) begins a new cluster with it.
     ///
@@ -793,17 +808,17 @@ impl<S: StateMachine> Node<S> {
     ///
     /// | kind of state | its digest misses |
     /// |---|---|
-    /// | serde | what `Serialize` omits, the sign of a zero, the order within a map, and within a list unless you set `IS_ORDERED` |
+    /// | serde | what `Serialize` omits, the sign of a zero, the order within a map, and within a list if `IS_ORDERED` is false |
     /// | tables | the same, within each row |
-    /// | your own `Snapshot` | values that have changed places, unless you set `IS_CANONICAL` |
+    /// | your own `Snapshot` | values that have changed places, if `IS_ORDERED` is false |
     /// | your own storage engine | what snapshots lack, such as an index |
     ///
     /// Mark a local cache with `#[serde(skip)]`. If your snapshots are compressed or contain a date, implement `Snapshot::write_compared`.
     ///
     /// # Members with different executables
     ///
-    /// During an upgrade, two members compare a response or a state only if it has the same fields on both. For a state, `COMMAND_VERSION`,
-    /// `DROPPED_FIELDS` and `IS_ORDERED` must be equal too. A state without serde needs equal values of `COMMAND_VERSION` and
+    /// During an upgrade, two members compare a response or a state only if it has the same fields on both. For a state, `COMMAND_VERSION`
+    /// and `DROPPED_FIELDS` must be equal too. A state without serde needs equal values of `COMMAND_VERSION` and
     /// `compared_version`. Otherwise the members are reported as not compared.
     pub async fn verify(&self) -> Verification {
         self.inner.verify(None).await
@@ -826,7 +841,11 @@ impl<S: StateMachine> Node<S> {
         self.inner.verifier.divergences()
     }
 
-    /// False while this node has [stopped serving](Builder::stop_serving_if_diverged), because it differs from the majority.
+    /// False while a majority has outvoted the state of this node.
+    ///
+    /// Its reads, backups and subscriptions then fail, and it is not [ready](Self::ready). It sends no snapshot, even if a quorum depends on
+    /// that. It still votes, stores entries and forwards commands. In a fleet, this is about the catalog; an outvoted replica of a group
+    /// fails only the reads of that group.
     pub fn is_serving(&self) -> bool {
         self.inner.local.state().divergences.serves(MAIN)
     }

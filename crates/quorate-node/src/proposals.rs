@@ -315,11 +315,7 @@ impl Proposals {
         }
 
         for proposal in open.iter_mut().filter(|proposal| proposal.is_open()) {
-            let reply = match &proposal.caller {
-                RequestOrigin::Local(request) => self.local.state().reply_to_own(request.id()),
-                RequestOrigin::Remote { .. } => self.local.state().reply_to(&proposal.command),
-            };
-            if let Some(reply) = reply {
+            if let Some(reply) = self.local.state().reply_to(&proposal.command) {
                 proposal.settle(reply.into_result());
             }
         }
@@ -396,10 +392,7 @@ impl Proposal<'_> {
     fn settle(&mut self, answer: Proposed) {
         let is_in_doubt = self.is_in_doubt();
         self.result = match (answer, &mut self.caller) {
-            // This node never reuses an id. But the digests of two copies differ if their type does not serialize the same way each time.
-            // The first copy was applied then, and `look_up` finds its response.
-            (Err(ProposeError::NotAccepted(NotAccepted::Reused)), RequestOrigin::Local(_))
-            | (Err(ProposeError::OutcomeUnknown(_)), _) => {
+            (Err(ProposeError::OutcomeUnknown(_)), _) => {
                 self.unanswered();
                 None
             }
@@ -423,7 +416,8 @@ impl Proposal<'_> {
                     NotAccepted::NotLeader { .. }
                     | NotAccepted::Reused
                     | NotAccepted::KeyReused
-                    | NotAccepted::TooManyKeys,
+                    | NotAccepted::TooManyKeys
+                    | NotAccepted::EarlierFailed,
                 )),
                 _,
             ) => Some(result),
@@ -533,15 +527,6 @@ mod tests {
             proposal.settle(Err(ProposeError::Expired { index: 7 }));
             assert_eq!(proposal.into_result(), Err(expected));
         }
-    }
-
-    #[test]
-    fn a_retry_of_this_node_is_never_rejected_as_reused() {
-        let (client, command) = (sessions::Client::new(1), LogCommand::new(Bytes::new()));
-        let caller = RequestOrigin::Local(client.begin(1));
-        let mut proposal = Proposal { command, caller, result: None, _span: Span::none() };
-        proposal.settle(Err(NotAccepted::Reused.into()));
-        assert!(proposal.is_open() && proposal.is_in_doubt());
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | `clock`, `clock.copy` | the cluster's time at a recent reading of this machine's clocks |
 //! | `checksums`, `diverged` | what the replicas have computed; which differ from other members |
 //! | `diverged-*.backup` | disputed states that were replaced; only an operator removes them |
+//! | `before-conversion-*.backup` | the state in memory, before it moved to disk; only an operator removes it |
 //! | `examples` | examples of the commands in use, the applied command version, and the programs of the members |
 //! | `commands` | the command types of release 0.1.3; only read |
 //! | `log-only` | exists if the node holds no state |

@@ -20,7 +20,7 @@ mod trial_snapshots;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -36,7 +36,7 @@ use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::repair::state_refill::StateRepair;
-use crate::state::checks::audit::Audited;
+use crate::state::checks::audit::{Audited, OrderDifference};
 use crate::state::checks::divergences::MAIN;
 use crate::storage::audit_files::DIVERGED;
 
@@ -109,8 +109,8 @@ pub(crate) struct Verifier {
     /// Whether the node has taken the checkpoints of its stop. Locked while the file `checksums` is written.
     has_final_checkpoints: tokio::sync::Mutex<bool>,
     undecided: AtomicU64,
-    /// The replicas of the fleet that differ from their checkpoints, as of the last look.
-    replay_mismatches: Mutex<Vec<Divergence>>,
+    /// The [findings](recorded_findings) of the fleet's replicas, as of the last look.
+    group_findings: Mutex<Vec<Divergence>>,
     /// Why the last trial of a snapshot has failed.
     unsavable: Mutex<Option<String>>,
 }
@@ -124,7 +124,7 @@ impl Verifier {
         state_repair: Arc<StateRepair>,
         options: &Builder,
     ) -> Arc<Self> {
-        let stored = local.state().divergences.lock().clone().into();
+        let stored = local.state().divergences.all().into();
         Arc::new(Self {
             local,
             peers,
@@ -141,7 +141,7 @@ impl Verifier {
             stored,
             has_final_checkpoints: false.into(),
             undecided: 0.into(),
-            replay_mismatches: Mutex::default(),
+            group_findings: Mutex::default(),
             unsavable: Mutex::default(),
         })
     }
@@ -152,10 +152,11 @@ impl Verifier {
 
     /// How the replicas of this node differ from their own past, and from other members.
     pub(crate) fn divergences(&self) -> Vec<Divergence> {
-        let mismatch = self.local.state().audit().record().replay_mismatch;
-        let mut all = Vec::from_iter(mismatch.map(|mismatch| from_replay(self.local.id(), None, mismatch)));
-        all.extend(self.replay_mismatches().iter().cloned());
-        all.extend(self.local.state().divergences.lock().values().cloned());
+        let mut all = recorded_findings(self.local.id(), None, &**self.local.state());
+        all.extend(self.group_findings.lock().iter().cloned());
+        all.extend(self.local.state().divergences.all().into_values());
+        // The alarm names the first.
+        all.sort_by_key(|divergence| divergence.kind == DivergenceKind::Order);
         all
     }
 
@@ -174,7 +175,7 @@ impl Verifier {
     /// Writes the file `diverged` if it is outdated. Otherwise a restart would end the alarm, and let the replica serve.
     async fn store_divergences(&self) {
         let mut stored = self.stored.lock().await;
-        let present = self.local.state().divergences.lock().clone();
+        let present = self.local.state().divergences.all();
         if present == *stored {
             return;
         }
@@ -222,10 +223,22 @@ impl Verifier {
         }
         replicas
     }
+}
 
-    fn replay_mismatches(&self) -> MutexGuard<'_, Vec<Divergence>> {
-        self.replay_mismatches.lock()
-    }
+/// How a replica differs from its own past, or only in its order. The file `diverged` has the other findings.
+fn recorded_findings(node: NodeId, group: Option<u64>, replica: &dyn Audited) -> Vec<Divergence> {
+    let record = replica.audit().record();
+    let of_replay = record.replay_mismatch.map(|mismatch| from_replay(node, group, mismatch));
+    let of_order = record.order_difference.clone().map(|difference| from_order(node, group, difference));
+    of_replay.into_iter().chain(of_order).collect()
+}
+
+fn from_order(
+    node: NodeId,
+    group: Option<u64>,
+    OrderDifference { index, differs_from }: OrderDifference,
+) -> Divergence {
+    Divergence { node, group, kind: DivergenceKind::Order, index, differs_from, is_outvoted: false }
 }
 
 fn from_replay(node: NodeId, group: Option<u64>, (kind, index): (DivergenceKind, u64)) -> Divergence {

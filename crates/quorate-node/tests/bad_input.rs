@@ -341,7 +341,7 @@ async fn a_command_beyond_the_limit_is_refused_before_the_log() {
     for node in &nodes {
         let before = node.status().last_log;
         let error = within(node.propose("x".repeat(2000))).await.unwrap_err();
-        assert_eq!(error, ProposeError::TooLarge { size: 2002, max: 1000 });
+        assert_eq!(error, ProposeError::TooLarge { size: 2003, max: 1000 });
         assert!(!error.is_safe_to_retry(), "it would never be accepted");
         assert_eq!(node.status().last_log, before);
     }

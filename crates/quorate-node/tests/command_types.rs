@@ -118,6 +118,31 @@ async fn a_refusal_changes_nothing_and_its_code_accepts_one_type() {
 }
 
 #[tokio::test(crate = "world")]
+async fn a_program_that_changes_a_default_of_older_commands_is_refused() {
+    fn number<const NUMBER: u64>() -> u64 {
+        NUMBER
+    }
+    types! {
+        struct Plain { name: u8 }
+        struct Timed<const SECONDS: u64> { name: u8, #[serde(default = "number::<SECONDS>")] seconds: u64 }
+    }
+    let place = Place::new();
+    let node = place.builder(1).bootstrap().start(Count::<Plain>::new()).await.unwrap();
+    node.propose(Plain { name: 1 }).await.unwrap();
+    node.shutdown().await;
+    for _ in 0..2 {
+        place.builder(1).start(Count::<Timed<30>>::new()).await.unwrap().shutdown().await;
+    }
+
+    let text = assert_refused(place.builder(1).start(Count::<Timed<60>>::new()).await, "default has changed");
+    assert!(text.contains("`seconds`"), "{text}");
+    let accepting = place.builder(1).accept_command_type(code_in(&text));
+    accepting.start(Count::<Timed<60>>::new()).await.unwrap().shutdown().await;
+    place.builder(1).start(Count::<Timed<60>>::new()).await.unwrap().shutdown().await;
+    place.builder(1).start(Count::<Plain>::new()).await.unwrap();
+}
+
+#[tokio::test(crate = "world")]
 async fn a_node_without_a_record_is_compared_with_the_members() {
     let place = Place::new();
     let one = first(place.builder(1).bootstrap()).await;

@@ -3,17 +3,19 @@
 mod good_states;
 mod ways_out;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use quorate_host::fs;
 use quorate_node::divergence::{DivergenceKind, RefillError, Verdict, Verification};
 use quorate_node::fleet::{Fleet, GroupError, Placement};
 use quorate_node::monitoring::NotReady;
 use quorate_node::recovery::{BackupInfo, read_backup};
 use quorate_node::testing::{Program, TestCluster, World};
-use quorate_node::{AlarmKind, Builder, Node, NodeId, ReadError, StateMachine};
+use quorate_node::{AlarmKind, Builder, Node, NodeId, ReadError, Snapshot, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::common::account::{Account, Order};
@@ -75,7 +77,14 @@ fn a_changed_apply_is_outvoted_at_its_first_response_and_going_back_ends_the_ala
         cluster.run(3, async |node| node.prometheus()),
         format!("quorate_diverged_index {index}\n"),
     );
-    assert_eq!(cluster.read(|account| account.balance), Ok(13), "it serves by default");
+    cluster.run(3, async |node| {
+        assert_eq!(node.read(|account| account.balance).await, Err(ReadError::Diverged));
+        assert_eq!(node.ready(MINUTE).await, Err(NotReady::Diverged));
+        assert_contains(node.backup().await.err().unwrap(), "differs");
+
+        node.force_backup().await.unwrap().write_to("/data/forced").unwrap();
+        assert_eq!(read_backup("/data/forced", Account::<1>::default()).unwrap().0.balance, 13);
+    });
 
     let mut cluster = cluster.deploy(<Account>::default);
     cluster.shutdown(3);
@@ -175,8 +184,7 @@ fn a_crash_right_after_a_refill_raises_no_alarm() {
 
 #[test]
 fn the_schedule_finds_a_flipped_bit_and_the_member_serves_again_after_its_refill() {
-    let program = Program::new(<Account>::default)
-        .options(|_, builder| builder.verify_every(Some(MINUTE)).stop_serving_if_diverged());
+    let program = Program::new(<Account>::default).options(|_, builder| builder.verify_every(Some(MINUTE)));
     let mut cluster = TestCluster::start(1, 3, program);
     cluster.propose(Order::Pay(10)).unwrap();
     cluster.read_stale(1, |account| account.memory.flip());
@@ -265,7 +273,7 @@ async fn a_state_on_disk_is_compared_and_refilled() {
 }
 
 async fn fleet<const FEE: u64>(place: &Place, id: NodeId) -> Fleet<Account<FEE>> {
-    Fleet::start(member(place, id).stop_serving_if_diverged(), |_| Account::default()).await.unwrap()
+    Fleet::start(member(place, id), |_| Account::default()).await.unwrap()
 }
 
 #[tokio::test(crate = "world")]
@@ -292,6 +300,13 @@ async fn groups_are_compared_while_they_rest_and_refilled_one_by_one() {
         (wrong.group(7).propose(Order::Pay(1)).await, wrong.group(8).read(|it| it.balance).await),
         (Ok(11), Ok(10))
     );
+    let forced: Vec<_> = wrong.force_backup().await.unwrap().collect().await;
+    fs::write(place.path("forced"), forced.concat()).unwrap();
+    let rescue = Fleet::start(place.builder(7).bootstrap(), |_| <Account>::default()).await.unwrap();
+    assert_eq!(rescue.restore(place.path("forced")).await.unwrap().created, 1);
+    assert_eq!(rescue.group(7).read(|it| it.memory.get()).await, Ok(4));
+    assert_contains(rescue.force_backup().await.err().unwrap(), "no replica of this node is outvoted");
+
     let refilled = two.refill(7, leader).await.unwrap();
     assert!(refilled.verification.all_agree() && BackupInfo::read(&refilled.saved).is_ok(), "{refilled:?}");
     assert_eq!(
@@ -332,7 +347,7 @@ fn members_that_differ_from_their_past_do_not_replace_the_last_good_state() {
     for id in [3, 2] {
         cluster.shutdown(id);
         cluster.restart(id);
-        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+        assert_eq!(cluster.run(id, async |node| node.ready(MINUTE).await), Err(NotReady::Diverged));
         assert_contains(alarm(&mut cluster, id), "than before its restart");
     }
     let refilled = cluster.run(2, async |node| node.refill(1, None).await);
@@ -363,7 +378,8 @@ fn a_member_starts_after_a_refill_that_it_could_not_read() {
     let mut cluster = cluster.deploy(|| formatted(0));
     cluster.shutdown(3);
     cluster.try_restart(3).unwrap();
-    assert_eq!(cluster.run(3, async |node| node.read(|it| it.sum).await), Ok(9));
+    cluster.pass(MINUTE);
+    assert_eq!(cluster.read_stale(3, |it| it.sum), 9);
 }
 
 #[derive(Default, Clone, Serialize, Deserialize)]
@@ -390,6 +406,7 @@ impl From<Versioned> for Labels {
 impl StateMachine for Labels {
     type Command = u64;
     type Response = ();
+    const IS_ORDERED: bool = false;
 
     fn apply(&mut self, _: u64, count: u64) {
         self.0.extend(0..count);
@@ -493,7 +510,7 @@ fn a_member_that_differs_from_its_past_is_named_and_is_no_donor() {
     for id in [3, 2] {
         cluster.shutdown(id);
         cluster.restart(id);
-        cluster.run(id, async |node| node.ready(MINUTE).await.unwrap());
+        assert_eq!(cluster.run(id, async |node| node.ready(MINUTE).await), Err(NotReady::Diverged));
     }
     let verification = verify(&mut cluster, 3);
     assert_contains(cluster.run(2, async |node| node.refill(1, Some(2)).await).unwrap_err(), "its own past");
@@ -605,7 +622,6 @@ fn an_ordered_state_notices_the_order_of_a_hash_set_in_a_list() {
     impl StateMachine for Queue {
         type Command = HashSet<u32>;
         type Response = ();
-        const IS_ORDERED: bool = true;
         fn apply(&mut self, _: u64, jobs: HashSet<u32>) {
             self.ready.extend(std::mem::replace(&mut self.waiting, jobs));
         }
@@ -615,6 +631,93 @@ fn an_ordered_state_notices_the_order_of_a_hash_set_in_a_list() {
         cluster.propose((0..50).collect()).unwrap();
         assert_eq!(cluster.run(1, async |node| node.verify().await.all_agree()), agrees);
     }
+}
+
+/// Adds jobs at the front if it `IS_REVERSED`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Jobs<const IS_ORDERED: bool, const IS_REVERSED: bool>(Vec<u32>);
+
+impl<const IS_ORDERED: bool, const IS_REVERSED: bool> StateMachine for Jobs<IS_ORDERED, IS_REVERSED> {
+    type Command = u32;
+    type Response = ();
+    const IS_ORDERED: bool = IS_ORDERED;
+
+    fn apply(&mut self, _: u64, job: u32) {
+        self.0.insert(if IS_REVERSED { 0 } else { self.0.len() }, job);
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn another_order_raises_an_alarm_and_the_member_goes_on() {
+    let place = Place::new();
+    let one = member(&place, 1).start(Jobs::<true, false>::default()).await.unwrap();
+    let _two = member(&place, 2).start(Jobs::<true, false>::default()).await.unwrap();
+    let three = member(&place, 3).start(Jobs::<true, true>::default()).await.unwrap();
+    three.propose_many(vec![1, 2, 3]).await;
+
+    let verification = one.verify().await;
+    let found = Vec::from_iter(verification.divergences().map(|it| (it.node, it.kind, it.is_outvoted)));
+    assert_eq!(found, [(3, DivergenceKind::Order, false)]);
+    assert_contains(alarm_of(&three), "IS_ORDERED");
+    assert_eq!(three.read(|jobs| jobs.0.clone()).await, Ok(vec![3, 2, 1]));
+    three.ready(MINUTE).await.unwrap();
+
+    assert!(one.refill(3, None).await.unwrap().verification.all_agree());
+    assert_eq!(three.read(|jobs| jobs.0.clone()).await, Ok(vec![1, 2, 3]));
+    assert_eq!(alarm_of(&three), "");
+}
+
+#[tokio::test(crate = "world")]
+async fn a_replay_in_another_order_raises_an_alarm_unless_the_state_is_unordered() {
+    async fn alarm_after_replay<const IS_ORDERED: bool>(builder: impl Fn() -> Builder) -> String {
+        let node = builder().start(Jobs::<IS_ORDERED, false>::default()).await.unwrap();
+        node.propose_many(vec![1, 2, 3]).await;
+        node.shutdown().await;
+        let node = builder().start(Jobs::<IS_ORDERED, true>::default()).await.unwrap();
+        node.ready(MINUTE).await.unwrap();
+        alarm_of(&node)
+    }
+    let place = Place::new();
+    assert_contains(
+        alarm_after_replay::<true>(|| place.builder(1).bootstrap()).await,
+        "than before its restart",
+    );
+    assert_eq!(alarm_after_replay::<false>(|| place.builder(2).bootstrap()).await, "");
+}
+
+#[test]
+fn a_snapshot_with_a_hash_map_in_a_part_that_json_cannot_hold_is_no_difference() {
+    #[derive(Default)]
+    struct Grid(HashMap<(u32, u32), u32>);
+
+    impl StateMachine for Grid {
+        type Command = u32;
+        type Response = ();
+        const IS_ORDERED: bool = false;
+
+        fn apply(&mut self, _: u64, count: u32) {
+            self.0.extend((0..count).map(|number| ((number, number), number)));
+        }
+    }
+
+    impl Snapshot for Grid {
+        type Frozen = HashMap<(u32, u32), u32>;
+
+        fn freeze(&self) -> Self::Frozen {
+            self.0.clone()
+        }
+
+        fn write_snapshot(frozen: Self::Frozen, out: &mut dyn io::Write) -> io::Result<()> {
+            HashMap::write_snapshot(frozen, out)
+        }
+
+        fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
+            self.0.read_snapshot(input).map(Self)
+        }
+    }
+    let mut cluster = TestCluster::start(1, 3, Grid::default);
+    cluster.propose(500).unwrap();
+    assert!(verify(&mut cluster, 1).all_agree());
 }
 
 #[test]

@@ -146,24 +146,25 @@ async fn a_group_keeps_its_responses_too() {
 }
 
 #[test]
-fn a_new_cluster_accepts_what_only_postcard_holds() {
+fn a_command_is_compressed_or_refused_but_never_stored_by_position() {
     const BYTES_MAX: usize = 20_000;
     let program = Program::new(<Echo>::default).options(|_, builder| builder.command_bytes_max(BYTES_MAX));
     let mut cluster = TestCluster::start(1, 2, program);
     let bytes = |length| Item::Bytes(vec![200; length]);
     let second = Duration::from_secs(1);
-    let items = [
-        bytes(BYTES_MAX - 100),
-        bytes(BYTES_MAX - 4),
-        Item::Durations(vec![second; 2000]),
-        Item::Point(second),
-    ];
+    let items = [bytes(BYTES_MAX - 100), bytes(BYTES_MAX - 4), Item::Durations(vec![second; 2000])];
     for (count, item) in (1..).zip(items) {
         assert!(cluster.propose_on(2, item.clone()).unwrap() == (count, item));
     }
     let with_key =
         cluster.run(2, async |node| node.propose_with_key(request(0).1, bytes(BYTES_MAX - 40)).await);
-    assert_eq!(with_key.unwrap().0, 5);
+    assert_eq!(with_key.unwrap().0, 4);
+
+    let error = cluster.propose(Item::Point(second)).unwrap_err().to_string();
+    assert!(error.contains("`Point`") && error.contains("BY_POSITION"), "{error}");
+    let mut random = Random(1);
+    let incompressible = Item::Bytes((0..BYTES_MAX - 4).map(|_| random.below(256) as u8).collect());
+    assert!(matches!(cluster.propose(incompressible), Err(ProposeError::TooLarge { .. })));
     assert!(matches!(cluster.propose(bytes(BYTES_MAX)), Err(ProposeError::TooLarge { .. })));
 }
 

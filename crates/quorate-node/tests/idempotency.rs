@@ -100,3 +100,33 @@ async fn the_key_of_a_batch_holds_for_all_of_it_also_after_a_restore() {
     assert!(!REUSED.is_safe_to_retry());
     assert_eq!(node.read(|words| words.0.len()).await, Ok(2));
 }
+
+/// The node admits only one of the two large commands at once, but would admit the small one after them.
+#[tokio::test(crate = "world")]
+async fn a_batch_keeps_its_order_when_it_is_retried() {
+    let batch = || vec!["a".to_owned(), "b".repeat(40_000), "c".repeat(40_000), "d".to_owned()];
+    let place = Place::new();
+    let node =
+        place.start(place.builder(1).bootstrap().command_bytes_max(50_000).in_flight_max(100, 60_000)).await;
+    let results = node.propose_many_with_key(key(None), batch()).await.unwrap();
+    assert!(matches!(results[..3], [Ok(1), Ok(2), Err(ProposeError::Overloaded { .. })]), "{results:?}");
+    assert_eq!(results[3], Err(NotAccepted::EarlierFailed.into()));
+
+    let too_large = vec!["e".to_owned(), "f".repeat(50_001)];
+    let refused = node.propose_many_with_key(key(Some(7)), too_large).await;
+    assert!(matches!(refused, Err(ProposeError::TooLarge { .. })), "{refused:?}");
+    node.shutdown().await;
+
+    let node = place.restart(1).await;
+    assert_eq!(node.propose_many_with_key(key(None), batch()).await, Ok(vec![Ok(1), Ok(2), Ok(3), Ok(4)]));
+}
+
+#[tokio::test(crate = "world")]
+async fn a_batch_is_applied_in_order_before_the_cluster_version_is_raised() {
+    let place = Place::new();
+    let node = place.start(place.builder(1).bootstrap().hold_cluster_version()).await;
+    for _ in 0..2 {
+        let results = node.propose_many_with_key(key(None), ["a", "b", "c"].map(str::to_owned).into()).await;
+        assert_eq!(results, Ok(vec![Ok(1), Ok(2), Ok(3)]));
+    }
+}

@@ -129,6 +129,10 @@ async fn nodes_move_from_memory_to_disk_one_by_one_and_send_their_state() {
     let mut all = with_short_logs(&place).await;
     let applied = Arc::default();
     let mut on_disk = start(place.builder(1), &applied).await;
+    restore(crate::common::backup_before_conversion(&place.dir(1)), place.dir(7), 7, Words::default())
+        .unwrap();
+    assert_eq!(crate::common::words(&place.restart(7).await).await, all);
+
     let in_memory = [place.restart(2).await, place.restart(3).await];
     all.append(&mut add(&on_disk, numbered("mixed", 5)).await);
     for node in &in_memory {

@@ -73,9 +73,7 @@ where
     for state in [(String::new(), value.clone()), (padding(), value)] {
         let bytes = written(&state).unwrap();
         assert_eq!(bytes[0], format);
-        let plain =
-            if format == JSON { serde_json::to_vec(&state).ok() } else { postcard::to_stdvec(&state).ok() };
-        assert!(bytes[1..] == plain.unwrap());
+        assert!(format != JSON || bytes[1..] == serde_json::to_vec(&state).unwrap());
         assert_eq!(state.read_snapshot(&mut &bytes[..]).unwrap().1, state.1);
     }
 }
@@ -89,15 +87,15 @@ fn a_state_may_borrow_from_its_snapshot() {
     };
     round_trip(shapes("né"), JSON);
     // An escaped string cannot be borrowed from JSON.
-    round_trip(shapes("a\n"), POSTCARD);
+    round_trip(shapes("a\n"), NAMED);
     let name = || Borrowing("name".to_owned());
     round_trip(Flattened { rest: [(name(), Untagged::First(name()))].into() }, JSON);
 }
 
 #[test]
 fn a_state_is_written_only_in_a_format_that_preserves_it() {
-    round_trip(BTreeMap::from([((1, 2), 3)]), POSTCARD);
-    round_trip(Some(None::<u8>), POSTCARD);
+    round_trip(BTreeMap::from([((1, 2), 3)]), NAMED);
+    round_trip(Some(None::<u8>), NAMED);
     let state = (padding(), f64::INFINITY, Untagged::First(Borrowing("\n".to_owned())));
     let bytes = written(&state).unwrap();
     assert!(bytes[0] == NAMED && state.read_snapshot(&mut &bytes[..]).unwrap() == state);

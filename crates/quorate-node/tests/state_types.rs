@@ -88,6 +88,7 @@ enum Order {
 impl StateMachine for Shop {
     type Command = Order;
     type Response = ();
+    const IS_ORDERED: bool = false;
 
     fn apply(&mut self, index: u64, order: Order) {
         match order {
@@ -103,7 +104,7 @@ impl StateMachine for Shop {
 
 #[test]
 fn a_negative_zero_a_deep_tree_and_a_listed_hash_map_are_saved_and_raise_no_alarm() {
-    let program = Program::new(Shop::default).options(|_, builder| builder.stop_serving_if_diverged());
+    let program = Program::new(Shop::default);
     let mut cluster = TestCluster::start(1, 3, program);
     for order in [Order::Refund(0.0), Order::Nest(200), Order::FillGrid] {
         cluster.propose(order).unwrap();

@@ -73,7 +73,7 @@ enum ServerCommand {
     Dump(dump::DumpArgs),
     /// Set the keys in a text file that `dump` printed
     Load(dump::LoadArgs),
-    /// Measure write throughput and latency
+    /// Measure write throughput and latency, with puts of the keys bench/00000000 and up
     #[command(display_order = TOOL)]
     Bench(bench::BenchArgs),
     /// Move the data of an openraft cluster to new data directories
@@ -211,7 +211,8 @@ mod tests {
         let mut all = ServerCli::command();
         all.build();
         let mut released = BTreeMap::<_, Vec<_>>::new();
-        for line in release.lines() {
+        // The changelog has the upgrade step, and `tests/processes/divergence.rs` checks that the error names it.
+        for line in release.lines().filter(|line| !line.ends_with("--stop-serving-if-diverged")) {
             let (path, argument) = line.split_once(": ").unwrap();
             released.entry(path).or_default().push(argument);
         }

@@ -78,6 +78,16 @@ impl Client {
         Self { service: service.with_final_codes(FINAL_CODES), lanes: Lanes::default() }
     }
 
+    /// Returns a client that sends this idempotency key with a write. Use it for one write: `client.with_key(id)?.put(key, value)`.
+    /// The write is then applied once, also if another process repeats it within an hour.
+    ///
+    /// # Errors
+    ///
+    /// As [`quorate_service::Client::with_key`].
+    pub fn with_key(&self, idempotency_key: &str) -> Result<Self, ClientError> {
+        Ok(Self { service: self.service.with_key(idempotency_key)?, lanes: self.lanes.clone() })
+    }
+
     /// The client for what is not about keys.
     pub(crate) fn service(&self) -> &quorate_service::Client {
         &self.service
@@ -263,7 +273,8 @@ impl Client {
         attempt: Attempt,
         is_binary: &AtomicBool,
     ) -> Result<HttpResponse, NoResponse> {
-        let lane = operation.and_then(|operation| {
+        // A batch of several callers has no place for the idempotency key of one.
+        let lane = operation.filter(|_| !self.service.has_key()).and_then(|operation| {
             self.lanes.of(&self.service, &attempt.server, operation).map(|lane| (operation, lane))
         });
         let mut place = None;

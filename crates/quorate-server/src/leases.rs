@@ -28,6 +28,18 @@ pub const LEASE_BYTES_MAX: usize = 1024 * 1024;
 /// A token may hold so many times as much of these limits as is still free: three quarters, if there is no other one.
 pub(crate) const SHARE_TIMES: usize = 3;
 
+/// A duration of cluster time lasts at least this percentage of its length, less [`EARLY_MS`]; see [`Time`].
+const LASTING_PERCENT: u128 = 99;
+const EARLY_MS: u128 = 100;
+
+/// The time of a command, from which its times to live count.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LeaseClock {
+    pub(crate) now: Time,
+    /// False for the commands of 0.1.5, which must keep their effect in a replay.
+    pub(crate) has_margin: bool,
+}
+
 /// All leases and keys that expire. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Leases {
@@ -77,6 +89,21 @@ pub(crate) struct ExpiringKey {
 pub(crate) enum KeyLifetime {
     At(Time),
     Lease(u64),
+}
+
+impl LeaseClock {
+    fn end_after(self, ttl_ms: u64) -> Time {
+        let with_margin = ((u128::from(ttl_ms) + EARLY_MS) * 100).div_ceil(LASTING_PERCENT);
+        let ms = if self.has_margin { with_margin.try_into().unwrap_or(u64::MAX) } else { ttl_ms };
+        self.now + Duration::from_millis(ms)
+    }
+}
+
+/// The real time that passes at least until the cluster time is `end`, in milliseconds.
+#[cfg(feature = "http")]
+pub(crate) fn remaining_ms(now: Option<Time>, end: Time) -> u64 {
+    let cluster_ms = end.as_millis().saturating_sub(now.unwrap_or_default().as_millis());
+    (u128::from(cluster_ms) * LASTING_PERCENT / 100).saturating_sub(EARLY_MS) as u64
 }
 
 impl Leases {
@@ -136,14 +163,14 @@ impl Leases {
         ttl_ms: u64,
         prefix: &str,
         owner: Option<TokenId>,
-        now: Time,
+        clock: LeaseClock,
     ) -> Result<(), Rejection> {
         let before = self.share_of(owner);
         self.add_lease(
             id,
             Lease {
                 ttl_ms,
-                end: now + Duration::from_millis(ttl_ms),
+                end: clock.end_after(ttl_ms),
                 prefix: prefix.into(),
                 owner,
                 keys: ExpiringUsage::default(),
@@ -165,10 +192,11 @@ impl Leases {
         if is_over { Err(Rejection::ShareUsed) } else { Ok(()) }
     }
 
-    pub(crate) fn renew(&mut self, id: u64, now: Time) -> Result<(), Rejection> {
-        let lease = self.leases.get_mut(&id).filter(|lease| now < lease.end).ok_or(Rejection::NoLease)?;
+    pub(crate) fn renew(&mut self, id: u64, clock: LeaseClock) -> Result<(), Rejection> {
+        let lease =
+            self.leases.get_mut(&id).filter(|lease| clock.now < lease.end).ok_or(Rejection::NoLease)?;
         self.due.remove(&(lease.end, id));
-        lease.end = now + Duration::from_millis(lease.ttl_ms);
+        lease.end = clock.end_after(lease.ttl_ms);
         self.due.insert((lease.end, id));
         Ok(())
     }
@@ -201,11 +229,13 @@ impl Leases {
         key: &str,
         expiry: Expiry,
         owner: Option<TokenId>,
-        now: Time,
+        clock: LeaseClock,
     ) -> Result<(), Rejection> {
         let end = match expiry {
-            Expiry::AfterMs(ms) => KeyLifetime::At(now + Duration::from_millis(ms)),
-            Expiry::Lease(id) if self.get(id).is_some_and(|lease| now < lease.end) => KeyLifetime::Lease(id),
+            Expiry::AfterMs(ms) => KeyLifetime::At(clock.end_after(ms)),
+            Expiry::Lease(id) if self.get(id).is_some_and(|lease| clock.now < lease.end) => {
+                KeyLifetime::Lease(id)
+            }
             Expiry::Lease(_) => return Err(Rejection::NoLease),
         };
         self.add_key(key, ExpiringKey { end, owner })

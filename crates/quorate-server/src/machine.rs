@@ -144,6 +144,15 @@ pub enum Command {
         #[serde(deserialize_with = "plain")]
         command: Box<Command>,
     },
+    /// As [`AsOwner`](Self::AsOwner), or without a token as the command alone. Each time to live gets a margin for the cluster time, which
+    /// may run slightly fast. Needs cluster version 6.
+    WithMargin {
+        /// The token of the client.
+        token: Option<TokenId>,
+        /// The command of the client.
+        #[serde(deserialize_with = "plain")]
+        command: Box<Command>,
+    },
 }
 
 /// The commands that [`Command::As`] can contain. If it could contain itself, decoding a long chain would overflow the
@@ -187,6 +196,11 @@ enum Plain {
     RevokeLease(u64),
     AsOwner {
         token: TokenId,
+        #[serde(deserialize_with = "refused")]
+        command: Box<Command>,
+    },
+    WithMargin {
+        token: Option<TokenId>,
         #[serde(deserialize_with = "refused")]
         command: Box<Command>,
     },
@@ -584,7 +598,9 @@ impl StateMachine for KeyValue {
     /// Other commands get no stamp, so a cluster in which nothing expires writes what older versions read.
     fn needs_time(command: &Command) -> bool {
         match command {
-            Command::As { command, .. } | Command::AsOwner { command, .. } => Self::needs_time(command),
+            Command::As { command, .. }
+            | Command::AsOwner { command, .. }
+            | Command::WithMargin { command, .. } => Self::needs_time(command),
             Command::Transaction(transaction) => transaction.expiring().next().is_some(),
             command => matches!(command, Command::GrantLease { .. } | Command::RenewLease(_)),
         }
@@ -614,7 +630,9 @@ impl StateMachine for KeyValue {
     /// A stolen token can be revoked while the disks are full.
     fn frees_space(command: &Command) -> bool {
         match command {
-            Command::As { command, .. } | Command::AsOwner { command, .. } => Self::frees_space(command),
+            Command::As { command, .. }
+            | Command::AsOwner { command, .. }
+            | Command::WithMargin { command, .. } => Self::frees_space(command),
             Command::Transaction(Transaction { writes, .. }) => {
                 !writes.is_empty() && writes.iter().all(|write| write.value().is_none())
             }
@@ -632,13 +650,15 @@ impl StateMachine for KeyValue {
     /// The token is not part of it: a copy may have been accepted before the first token existed.
     fn requested(command: &Command) -> Option<&Command> {
         match command {
-            Command::As { command, .. } | Command::AsOwner { command, .. } => Some(command.as_ref()),
+            Command::As { command, .. }
+            | Command::AsOwner { command, .. }
+            | Command::WithMargin { command, .. } => Some(command.as_ref()),
             command => Some(command),
         }
     }
 
     /// Version 0 has no tokens, version 1 no [`Command::WriteIf`], version 2 no transactions, leases or deletion by prefix, and version 3
-    /// no shares of tokens.
+    /// no shares of tokens. [`Command::WithMargin`] needs no version, because the cluster version keeps older programs out.
     fn command_version(command: &Command) -> u32 {
         match command {
             Command::Put { .. } | Command::Delete { .. } | Command::Cas { .. } => 0,
@@ -650,7 +670,7 @@ impl StateMachine for KeyValue {
             | Command::GrantLease { .. }
             | Command::RenewLease(_)
             | Command::RevokeLease(_) => 3,
-            Command::AsOwner { .. } => 4,
+            Command::AsOwner { .. } | Command::WithMargin { .. } => 4,
         }
     }
 }
@@ -659,7 +679,9 @@ impl Command {
     /// Checks that a token has the role for this command, and covers the keys and the prefix that it names.
     pub(crate) fn permitted(&self, token: &Token) -> Result<(), AccessError> {
         match self {
-            Self::As { command, .. } | Self::AsOwner { command, .. } => command.permitted(token),
+            Self::As { command, .. } | Self::AsOwner { command, .. } | Self::WithMargin { command, .. } => {
+                command.permitted(token)
+            }
             Self::CreateToken(_) | Self::RevokeToken(_) | Self::AddAdmin(_) => {
                 token.permits(TokenRole::Admin, "")
             }

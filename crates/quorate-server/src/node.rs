@@ -193,7 +193,7 @@ impl KeyValueNode {
         command: Command,
     ) -> Result<Response, ProposeError> {
         self.check(&command).await?;
-        let command = as_owner(&command).unwrap_or(command);
+        let command = for_log(command, self.node.cluster_version());
         match id {
             WriteId::Request(id) => either!(&self.typed, node => node.propose_for_client(id, command).await),
             WriteId::Key(key) => {
@@ -311,11 +311,19 @@ impl KeyValueNode {
     }
 }
 
-/// The command in the form that counts for the share of its token, if it creates a lease or an expiring key.
-fn as_owner(command: &Command) -> Option<Command> {
-    let Command::As { token, command } = command else { return None };
-    let is_counted = KeyValue::needs_time(command) && !matches!(**command, Command::RenewLease(_));
-    is_counted.then(|| Command::AsOwner { token: *token, command: command.clone() })
+/// Lets the leases and the expiring keys of a command count for the share of its token, and last for their whole time to live.
+fn for_log(command: Command, cluster_version: u32) -> Command {
+    if !KeyValue::needs_time(&command) {
+        return command;
+    }
+    match command {
+        Command::As { token, command } if cluster_version >= 6 => {
+            Command::WithMargin { token: Some(token), command }
+        }
+        Command::As { token, command } => Command::AsOwner { token, command },
+        command if cluster_version >= 6 => Command::WithMargin { token: None, command: Box::new(command) },
+        command => command,
+    }
 }
 
 impl From<Node<KeyValue>> for KeyValueNode {

@@ -8,7 +8,7 @@ use std::ops::Deref;
 use bytes::Bytes;
 use quorate_node::Time;
 
-use crate::leases::{LEASE_BYTES_MAX, LEASE_KEYS_MAX, Leases};
+use crate::leases::{LEASE_BYTES_MAX, LEASE_KEYS_MAX, LeaseClock, Leases};
 use crate::machine::{Command, Expect, Page, Range, Response};
 use crate::tokens::{AccessError, Token, TokenId, TokenRole, Tokens};
 use crate::transaction::{Comparison, Expiry, Operation, Rejection, Transaction};
@@ -64,14 +64,16 @@ pub(crate) fn apply<D: Data>(
     now: Time,
     command: Command,
 ) -> Result<Response, D::Error> {
+    let clock = LeaseClock { now, has_margin: matches!(command, Command::WithMargin { .. }) };
     let (token, owner, command) = match command {
         Command::As { token, command } => (Some(token), None, *command),
         Command::AsOwner { token, command } => (Some(token), Some(token), *command),
+        Command::WithMargin { token, command } => (token, token, *command),
         command => (None, None, command),
     };
     let permitted = permit(&data.tokens(), data.leases(), token, &command);
     match permitted {
-        Ok(()) => carry_out(data, index, now, owner, command),
+        Ok(()) => carry_out(data, index, clock, owner, command),
         Err(error) => Ok(Response::Refused(error)),
     }
 }
@@ -119,7 +121,7 @@ fn permit(
 fn carry_out<D: Data>(
     data: &mut D,
     index: u64,
-    now: Time,
+    clock: LeaseClock,
     owner: Option<TokenId>,
     command: Command,
 ) -> Result<Response, D::Error> {
@@ -149,22 +151,24 @@ fn carry_out<D: Data>(
                 None => delete(data, index, &key),
             }
         }
-        nested @ (Command::As { .. } | Command::AsOwner { .. }) => apply(data, index, now, nested),
+        nested @ (Command::As { .. } | Command::AsOwner { .. } | Command::WithMargin { .. }) => {
+            apply(data, index, clock.now, nested)
+        }
         Command::CreateToken(token) => Ok(changed(data.change_tokens(|tokens| tokens.create(token)))),
         Command::RevokeToken(id) => Ok(changed(data.change_tokens(|tokens| tokens.revoke(id)))),
         Command::AddAdmin(digest) => {
             let admin = Token { digest, role: TokenRole::Admin, prefix: String::new() };
             Ok(changed(data.change_tokens(|tokens| tokens.create(admin))))
         }
-        Command::Transaction(transaction) => transact(data, index, now, owner, transaction),
+        Command::Transaction(transaction) => transact(data, index, clock, owner, transaction),
         Command::DeletePrefix(prefix) => delete_prefix(data, index, prefix),
         Command::GrantLease { ttl_ms, prefix } => {
-            let granted = data.leases_mut().grant(index, ttl_ms, &prefix, owner, now);
+            let granted = data.leases_mut().grant(index, ttl_ms, &prefix, owner, clock);
             Ok(granted
                 .map_or_else(Response::from, |()| Response::Written { revision: index, previous: None }))
         }
         Command::RenewLease(id) => {
-            Ok(data.leases_mut().renew(id, now).map_or_else(Response::from, |()| Response::Done))
+            Ok(data.leases_mut().renew(id, clock).map_or_else(Response::from, |()| Response::Done))
         }
         Command::RevokeLease(id) if data.leases().get(id).is_none() => Ok(Rejection::NoLease.into()),
         Command::RevokeLease(id) => {
@@ -179,14 +183,14 @@ fn carry_out<D: Data>(
 fn transact<D: Data>(
     data: &mut D,
     index: u64,
-    now: Time,
+    clock: LeaseClock,
     owner: Option<TokenId>,
     transaction: Transaction,
 ) -> Result<Response, D::Error> {
     let leases = match transaction
         .check()
         .map_err(|_| Rejection::Invalid)
-        .and_then(|()| leases_after(data.leases(), &transaction, owner, now))
+        .and_then(|()| leases_after(data.leases(), &transaction, owner, clock))
     {
         Ok(leases) => leases,
         Err(rejection) => return Ok(rejection.into()),
@@ -220,7 +224,7 @@ fn leases_after(
     leases: &Leases,
     transaction: &Transaction,
     owner: Option<TokenId>,
-    now: Time,
+    clock: LeaseClock,
 ) -> Result<Option<Leases>, Rejection> {
     let written = || transaction.writes.iter().map(Operation::key);
     if transaction.expiring().next().is_none() && !written().any(|key| leases.expires(key)) {
@@ -228,7 +232,7 @@ fn leases_after(
     }
     let (before, mut leases) = (leases.share_of(owner), leases.clone());
     written().for_each(|key| leases.detach(key));
-    transaction.expiring().try_for_each(|(key, expiry)| leases.attach(key, expiry, owner, now))?;
+    transaction.expiring().try_for_each(|(key, expiry)| leases.attach(key, expiry, owner, clock))?;
     leases.check_share(owner, before)?;
     Ok(Some(leases))
 }

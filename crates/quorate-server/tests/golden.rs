@@ -119,6 +119,22 @@ fn lease_commands() -> Vec<(Command, Response)> {
     ]
 }
 
+/// The commands that are new in cluster version 6.
+fn margin_commands() -> Vec<(Command, Response)> {
+    let grant = Box::new(Command::GrantLease { ttl_ms: 300, prefix: "b/".into() });
+    vec![
+        (
+            Command::WithMargin { token: None, command: grant },
+            Response::Written { revision: 1, previous: None },
+        ),
+        (Command::AddAdmin(ADMIN), Response::Done),
+        (
+            Command::WithMargin { token: Some(ADMIN.id()), command: Box::new(Command::RenewLease(1)) },
+            Response::Done,
+        ),
+    ]
+}
+
 /// The commands that are new in version 4. They leave a lease and a key with a time to live, both of a token.
 fn owner_commands() -> Vec<(Command, Response)> {
     let by = |command| Command::AsOwner { token: ADMIN.id(), command: Box::new(command) };
@@ -220,6 +236,7 @@ fn each_version_is_written_as_its_golden_files() {
     let mut commands = encoded(owner_commands());
     commands.insert("rejections".into(), postcard::to_stdvec(&Response::from(Rejection::ShareUsed)).unwrap());
     golden::check(&folder(&format!("command-{}", KeyValue::COMMAND_VERSION)), &commands).unwrap();
+    golden::check(&folder("command-4-margin"), &encoded(margin_commands())).unwrap();
 }
 
 #[test]
@@ -260,6 +277,7 @@ fn commands_of_each_version_are_read_and_have_the_same_effect() {
     replay("command-2", conditional_commands());
     replay("command-3", lease_commands());
     replay("command-4", owner_commands());
+    replay("command-4-margin", margin_commands());
     let code = postcard::from_bytes(&golden::read(&folder("command-4")).unwrap()["rejections"]).unwrap();
     assert_eq!(Rejection::of(&code), Some(Rejection::ShareUsed));
     let codes: [Response; 5] =

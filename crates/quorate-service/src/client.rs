@@ -24,13 +24,12 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use quorate::rt::nonpoison::Mutex;
-use quorate_codec::one_way::UnknownFields;
-use quorate_node::NodeId;
 use quorate_node::backoff::Backoff;
 use quorate_node::fleet::{GroupId, GroupSurvey};
 use quorate_node::monitoring::QuorumStatus;
 use quorate_node::sessions;
 use quorate_node::tls::ClientTls;
+use quorate_node::{IdempotencyKey, NodeId};
 use rand::RngExt as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -43,7 +42,8 @@ use self::request_ids::RequestIds;
 use self::route::{PENALTY_FACTOR, Route};
 use self::state::ChosenGroup;
 use crate::api::{
-    CLUSTER_HEADER, ErrorBody, GroupsReply, LEADER_HEADER, Outcome, REPLICA_HEADER, StatusReply,
+    CLUSTER_HEADER, ErrorBody, GroupsReply, IDEMPOTENCY_HEADER, LEADER_HEADER, Outcome, REPLICA_HEADER,
+    StatusReply,
 };
 
 /// Upper limit for the timeout of a request.
@@ -65,8 +65,9 @@ pub struct Client<S = ()> {
     route: Arc<Mutex<Route>>,
     ids: Arc<RequestIds>,
     group: Option<ChosenGroup>,
-    /// The fields of answers and events that the types of the caller may ignore.
-    unknown_fields: UnknownFields,
+    /// The header `Idempotency-Key` of writes. These then have no request id.
+    key: Option<HeaderValue>,
+    has_lossy_answers: bool,
     timeout: Duration,
     unreachable_max: Duration,
     attempt_max: Duration,
@@ -187,7 +188,8 @@ impl<S> Client<S> {
             route,
             ids: Arc::default(),
             group: None,
-            unknown_fields: UnknownFields::Any,
+            key: None,
+            has_lossy_answers: false,
             timeout,
             unreachable_max: Duration::MAX,
             attempt_max: ATTEMPT_MAX,
@@ -238,6 +240,29 @@ impl<S> Client<S> {
     /// Returns a client with another timeout for each request.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a client that sends this idempotency key with a write. Use it for one write: `client.with_key(id)?.propose(&command)`.
+    ///
+    /// Without a key, a write is applied once for each call. With a key, it is applied once for all calls within an hour, also if another
+    /// process repeats it after a crash or after [`ClientError::OutcomeUnknown`]. Each call returns the first response. A different
+    /// write with the same key and access token is refused.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Refused`] unless the key has 1 to 255 characters of printable ASCII.
+    pub fn with_key(&self, key: &str) -> Result<Self, ClientError> {
+        IdempotencyKey::new(None, key).map_err(|error| call::invalid(error.to_string()))?;
+        let quoted = format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
+        match HeaderValue::try_from(quoted) {
+            Ok(header) if key.is_ascii() => Ok(Self { key: Some(header), ..self.clone() }),
+            _ => Err(call::invalid("an idempotency key has only printable ASCII; use a UUID".to_owned())),
+        }
+    }
+
+    /// Whether this client sends [an idempotency key](Self::with_key).
+    pub fn has_key(&self) -> bool {
+        self.key.is_some()
     }
 
     /// Returns the known servers, starting with the one that is tried first.
@@ -414,7 +439,9 @@ impl<S> Client<S> {
                 Some(_) => Box::pin(self.check_responsive(call.kind, &server, deadline, &attempts)).await,
                 None => Ok(()),
             };
-            let (begun, id) = (Instant::now(), write.as_ref().map(sessions::Request::id));
+            let begun = Instant::now();
+            // A server prefers a request id to a key. With a key, `write` only records whether the outcome is in doubt.
+            let id = write.as_ref().filter(|_| self.key.is_none()).map(sessions::Request::id);
             let end = call.once_until.unwrap_or_else(|| self.end_of_attempt(call.kind, deadline, &attempts));
             let attempt = Attempt { id, server: server.clone(), deadline: end };
             let failure = match checked {
@@ -451,7 +478,7 @@ impl<S> Client<S> {
             let (took, is_spent) = (begun.elapsed(), call.once_until.is_some() && stage.is_in_doubt());
             attempts.note(call, &server, stage, took, &cause);
             // Servers do not propose a write whose id names no log index, except to a group.
-            let is_proposed = call.group.is_some() || id.is_some_and(|id| id.after > 0);
+            let is_proposed = call.group.is_some() || id.is_none_or(|id| id.after > 0);
             if let Some(write) = write.as_mut().filter(|_| stage.is_in_doubt() && is_proposed) {
                 write.unanswered();
             }
@@ -573,7 +600,11 @@ impl<S> Client<S> {
 
     /// Sends the request once. Gives up early if probes show that the server is lost.
     pub async fn deliver(&self, call: &Call<'_>, attempt: Attempt) -> Result<HttpResponse, NoResponse> {
-        let (request, server) = (call.request_for(&attempt)?, &attempt.server);
+        let mut request = call.request_for(&attempt)?;
+        if let Some(key) = self.key.as_ref().filter(|_| call.kind == CallKind::Write) {
+            request.headers_mut().insert(IDEMPOTENCY_HEADER, key.clone());
+        }
+        let server = &attempt.server;
         let abandon = |since| self.until_lost(call, server, since);
         self.http.send_unless(request, attempt.deadline, call.kind == CallKind::Stream, abandon).await
     }
@@ -681,6 +712,7 @@ impl<S> Clone for Client<S> {
             route: self.route.clone(),
             ids: self.ids.clone(),
             group: self.group.clone(),
+            key: self.key.clone(),
             ..*self
         }
     }

@@ -220,15 +220,16 @@ pub struct Options {
     #[arg(long, value_name = "INTERVAL", help_heading = "Comparing members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verify_every: Option<String>,
-    /// Send clients to other members while this node differs from the majority; by default, it only raises an alarm
-    #[arg(long, help_heading = "Comparing members")]
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stop_serving_if_diverged: bool,
     /// Keep the cluster version from rising, so that the members can go back to the previous release; by default, it rises an hour after
     /// all members are upgraded
     #[arg(long, help_heading = "Upgrades")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hold_cluster_version: bool,
+    /// Start although syncs do not flush the cache of the drive, as on UFS of FreeBSD; unless that cache is off or protected, a power
+    /// failure can lose acknowledged writes
+    #[arg(long, hide = !cfg!(target_os = "freebsd"))]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_cache_flush: bool,
 }
 
 /// Validated options, with defaults filled in.
@@ -317,7 +318,10 @@ pub enum ConfigError {
     #[error(
         "{}: there is no option {key:?}{}",
         path.display(),
-        suggestion.map(|name| format!(": did you mean {name:?}?")).unwrap_or_default()
+        match upgrade_step(key) {
+            Some(step) => format!(" any more: {step}"),
+            None => suggestion.map(|name| format!(": did you mean {name:?}?")).unwrap_or_default(),
+        }
     )]
     UnknownKey {
         /// The file.
@@ -468,11 +472,11 @@ impl Options {
         if let Some(text) = &self.verify_every {
             builder = builder.verify_every(verify_interval(text)?);
         }
+        if self.without_cache_flush {
+            builder = builder.without_cache_flush();
+        }
         if self.hold_cluster_version {
             builder = builder.hold_cluster_version();
-        }
-        if self.stop_serving_if_diverged {
-            builder = builder.stop_serving_if_diverged();
         }
         if let Some(files) =
             peer_tls([self.peer_cert, self.peer_key, self.peer_ca, self.peer_crl].map(at_home))?
@@ -649,8 +653,8 @@ const NAMES: &[&str] = &[
     "trace-to",
     "trace-one-in",
     "verify-every",
-    "stop-serving-if-diverged",
     "hold-cluster-version",
+    "without-cache-flush",
 ];
 
 /// Sets an option of the node, if it is given.
@@ -738,6 +742,17 @@ pub fn interval(text: &str) -> Option<Duration> {
     };
     let number: u32 = text.get(..at)?.parse().ok().filter(|number| *number > 0)?;
     Some(Duration::from_secs(u64::from(number).saturating_mul(seconds)))
+}
+
+/// What to do about an option that the last release had, and this one has not.
+pub(crate) fn upgrade_step(option: &str) -> Option<&'static str> {
+    match option {
+        "init" => Some("remove it, and run the command `init` once for a new cluster"),
+        "stop-serving-if-diverged" => {
+            Some("remove it, because a member that the majority has outvoted now always stops serving")
+        }
+        _ => None,
+    }
 }
 
 /// Returns the most similar option, if it is similar enough to suggest.
@@ -847,8 +862,8 @@ mod tests {
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
              skip-entry = \"5:0a,6:0b\"\nbackup-every = \"30m\"\nbackup-keep = 5\nbackup-to = \"b\"\n\
              cert = \"x\"\nkey = \"y\"\nadmin-token = \"t\"\npeer-cert = \"c\"\npeer-key = \"k\"\npeer-ca = \"a\"\npeer-crl = \"l\"\ninsecure-peers = true\n\
-             trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\nstop-serving-if-diverged = true\n\
-             hold-cluster-version = true\nwithout-https = true\nwithout-tokens = true\n";
+             trace-to = \"t:1\"\ntrace-one-in = 9\nmemory-mib = 512\nverify-every = \"never\"\n\
+             hold-cluster-version = true\nwithout-cache-flush = true\nwithout-https = true\nwithout-tokens = true\n";
         let (_dir, path) = file(text);
         let from_file = Options::default().with_file(&path).unwrap();
         let from_flags = given(
@@ -856,8 +871,8 @@ mod tests {
              --learner --heartbeat-ms 1 --election-min-ms 5 --election-max-ms 9 --request-timeout-ms 7 \
              --snapshot-every 8 --snapshot-keep 3 --skip-entry 5:0a,6:0b --backup-every 30m \
              --backup-keep 5 --backup-to b --cert x --key y --admin-token t --peer-cert c --peer-key k --peer-ca a --peer-crl l --insecure-peers \
-             --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never --stop-serving-if-diverged \
-             --hold-cluster-version --without-https --without-tokens",
+             --trace-to t:1 --trace-one-in 9 --memory-mib 512 --verify-every never \
+             --hold-cluster-version --without-cache-flush --without-https --without-tokens",
         );
         assert_eq!(from_file, from_flags);
         let settings = from_file.settings().unwrap();

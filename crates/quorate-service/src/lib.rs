@@ -50,8 +50,6 @@ mod cli;
 #[cfg(feature = "http")]
 pub mod client;
 #[cfg(feature = "http")]
-mod command_body;
-#[cfg(feature = "http")]
 pub mod config;
 #[cfg(feature = "http")]
 mod descriptors;
@@ -78,13 +76,13 @@ mod path_prefix;
 #[cfg(feature = "http")]
 mod problems;
 #[cfg(feature = "http")]
-mod read_body;
-#[cfg(feature = "http")]
 pub mod secret;
 #[cfg(feature = "http")]
 mod service;
 #[cfg(feature = "http")]
 mod threads;
+#[cfg(feature = "http")]
+mod value_body;
 
 #[cfg(feature = "http")]
 pub use {axum, clap};
@@ -98,7 +96,7 @@ pub use self::{
     client::{Client, ClientError},
     http::Server,
     http::error::ApiError,
-    http::lossless::Lossless,
+    http::lossless::{Json, Json as Lossless},
     service::{FleetService, Service, group_reader::GroupReader},
 };
 

@@ -247,8 +247,8 @@ macro_rules! service_methods {
             /// use [`query_view`](Self::query_view). A query with a field that `Q` ignores gets 422, unless that field is null.
             pub fn query<Q, A>(self, answer: impl Fn(&S, Q) -> A + Send + Sync + 'static) -> Self
             where
-                Q: DeserializeOwned + Send + 'static,
-                A: Serialize + Send + 'static,
+                Q: Serialize + DeserializeOwned + Send + 'static,
+                A: Serialize + DeserializeOwned + Send + 'static,
             {
                 self.try_query(move |state, query| Ok(answer(state, query)))
             }
@@ -259,15 +259,18 @@ macro_rules! service_methods {
                 answer: impl Fn(&S, Q) -> Result<A, Failed> + Send + Sync + 'static,
             ) -> Self
             where
-                Q: DeserializeOwned + Send + 'static,
-                A: Serialize + Send + 'static,
+                Q: Serialize + DeserializeOwned + Send + 'static,
+                A: Serialize + DeserializeOwned + Send + 'static,
             {
                 self.0.reads.query = Some(reads::query_handler(answer));
                 self
             }
 
             /// Offers the events of a [`Feed`] of the state at `/v1/feed`.
-            pub fn feed<E: Clone + Serialize + Send + 'static>(mut self, feed: fn(&S) -> &Feed<E>) -> Self {
+            pub fn feed<E: Clone + Serialize + DeserializeOwned + Send + 'static>(
+                mut self,
+                feed: fn(&S) -> &Feed<E>,
+            ) -> Self {
                 self.0.reads.feed = Some(reads::feed_handler(feed));
                 self
             }
@@ -390,8 +393,8 @@ macro_rules! service_methods {
                 answer: impl Fn(&S::View, Q) -> Result<A, Failed> + Send + Sync + 'static,
             ) -> Self
             where
-                Q: DeserializeOwned + Send + 'static,
-                A: Serialize + Send + 'static,
+                Q: Serialize + DeserializeOwned + Send + 'static,
+                A: Serialize + DeserializeOwned + Send + 'static,
             {
                 self.0.reads.query = Some(reads::view_handler(answer));
                 self

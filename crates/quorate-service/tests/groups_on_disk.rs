@@ -57,7 +57,7 @@ async fn data_and_keys_survive_a_restore_a_move_and_a_recovery() {
         ok(&a, line).await;
     }
     let first = client(&a, 1);
-    let (_, mut index) = first.query_at::<String>(&"a").await.unwrap();
+    let (_, mut index) = first.query_at::<String>(&"a".to_owned()).await.unwrap();
     let applied = first.propose(&append("a", 1)).await.unwrap();
     assert_eq!(first.events::<usize>(&mut index).await.unwrap(), [(applied, 1)]);
     let keyed = async |address: &str| {
@@ -96,7 +96,7 @@ async fn data_and_keys_survive_a_restore_a_move_and_a_recovery() {
     let (two, b) = serve(folder.path(), 2, &format!("--join {peer_addr}")).await;
     within(async { while curl(&b, "GET /readyz", &[], "").await.0 != 200 {} }).await;
     assert_eq!(keyed(&b).await, response);
-    assert_eq!(client(&a, 1).query::<String>(&"a").await.unwrap(), "12");
+    assert_eq!(client(&a, 1).query::<String>(&"a".to_owned()).await.unwrap(), "12");
     two.terminate().await;
     one.terminate().await;
 }
@@ -109,7 +109,7 @@ async fn an_import_becomes_group_0_by_default() {
     for line in ["init", &format!("member add {}", b.1), &format!("member add {}", c.1), &import] {
         ok(&a.1, line).await;
     }
-    assert_eq!(client(&a.1, 0).query::<String>(&"a").await.unwrap(), "old");
+    assert_eq!(client(&a.1, 0).query::<String>(&"a".to_owned()).await.unwrap(), "old");
 }
 
 #[tokio::test]

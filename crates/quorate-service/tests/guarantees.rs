@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use futures_util::future::join_all;
 use quorate_node::Disk;
 use quorate_tables::Tables;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use self::ledger::{Books, Command, InMemory, InTables, Ledger, NewRow, OldRow, OnDisk, Query, Row};
@@ -69,18 +69,20 @@ async fn a_request_is_applied_once<S: Ledger>(first: Member<S>) {
     let second = first.add_second().await;
     for (number, command) in commands().into_iter().enumerate() {
         let key = number.to_string();
-        let copies =
-            [(&first, Way::Handle), (&first, Way::Http), (&second, Way::Handle), (&second, Way::Http)];
+        let copies = WAYS.into_iter().flat_map(|way| [(&first, way), (&second, way)]);
         let receipts =
             join_all(copies.map(|(member, way)| member.propose(way, Some(&key), command.clone()))).await;
         assert!(receipts.iter().all(|receipt| receipt.is_ok() && *receipt == receipts[0]), "{receipts:?}");
         assert_refused(second.propose(Way::Http, Some(&key), Command::Report(0)).await, "422");
+        assert_refused(second.propose(Way::Client, Some(&key), Command::Report(0)).await, "another request");
 
         // As the Rust client repeats a request.
         let id = format!("7-{number}-1-{}", receipts[0].as_ref().unwrap().index);
         for member in [&first, &second] {
             member.post("command", Some(("quorate-request", &id)), json!(command).to_string()).await.unwrap();
         }
+        let other = json!(Command::<OldRow>::Report(0)).to_string();
+        assert_refused(first.post("command", Some(("quorate-request", &id)), other).await, "another command");
     }
     assert_eq!(second.books(Way::Client).await.unwrap().count, 6);
 }
@@ -151,7 +153,7 @@ async fn a_value_arrives_unchanged<S: Ledger>(first: Member<S>) {
 }
 
 async fn a_value_that_would_change_is_refused<S: Ledger>(first: Member<S>) {
-    #[derive(Debug, Deserialize)]
+    #[derive(Debug, Serialize, Deserialize)]
     struct OnlyRate<F> {
         rate: F,
     }
@@ -173,8 +175,16 @@ async fn a_value_that_would_change_is_refused<S: Ledger>(first: Member<S>) {
     assert_refused(client.query::<[Books; 2]>(&query(Some(0))).await, "`below`");
     assert_refused(second.post("query", None, query(Some(10)).to_string()).await, "`below`");
     assert_refused(client.query::<[OnlyRate<f32>; 2]>(&query(None)).await, "rate`");
-    assert_refused(client.with_whole_answers().query::<[OnlyRate<f64>; 2]>(&query(None)).await, "count`");
-    assert_eq!(client.query::<[OnlyRate<f64>; 2]>(&query(None)).await.unwrap()[0].rate, 20_000_000.99);
+    assert_refused(client.query::<[OnlyRate<f64>; 2]>(&query(None)).await, "count`");
+    let partial: [OnlyRate<f64>; 2] = client.with_lossy_answers().query(&query(None)).await.unwrap();
+    assert_eq!(partial[0].rate, 20_000_000.99);
+
+    for (command, cause) in [
+        (r#"{"Rate": 9007199254740993}"#, "round the number at `Rate`"),
+        (r#"{"Book": [[1, 2]]}"#, "not an array, at `Book[]`"),
+    ] {
+        assert_refused(second.post("command", None, command.to_owned()).await, cause);
+    }
 }
 
 /// The second release reorders two fields, and adds one.
@@ -201,7 +211,7 @@ async fn types_may_change<S: Ledger>(old: Member<S>) {
 async fn a_large_response_is_whole_or_missing<S: Ledger>(first: Member<S>) {
     let second = first.add_second().await;
     let bytes = RESPONSE_BYTES_MAX - 64;
-    for (way, count) in WAYS.into_iter().zip([1, 1, 2]) {
+    for (way, count) in WAYS.into_iter().zip([1, 1, 1]) {
         let receipt = second.propose(way, Some("below"), Command::Report(bytes)).await.unwrap();
         assert_eq!((receipt.count, receipt.report.len()), (count, bytes));
     }

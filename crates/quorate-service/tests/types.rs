@@ -1,8 +1,8 @@
 //! Clients whose types differ from those of the members, and values that JSON cannot hold.
 
 use quorate_node::{Node, StateMachine};
-use quorate_service::axum::{Json, Router, routing::post, serve};
-use quorate_service::{Client, ClientError, Lossless, Server, Service};
+use quorate_service::axum::{Router, routing::post, serve};
+use quorate_service::{Client, ClientError, Json, Server, Service};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
@@ -89,7 +89,7 @@ async fn a_command_and_its_response_arrive_unchanged_or_are_refused() {
 #[tokio::test]
 async fn a_refusal_is_final() {
     let (address, listener) = listen().await;
-    let routes = Router::new().route("/v1/command", post(async |Lossless(price): Lossless<f32>| Json(price)));
+    let routes = Router::new().route("/v1/command", post(async |Json(price): Json<f32>| Json(price)));
     tokio::spawn(serve(listener, routes).into_future());
     let client = Client::<Till<f64>>::new([address], LONG);
     assert_eq!(client.propose(&1.5).await, Ok(1.5));

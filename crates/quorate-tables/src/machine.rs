@@ -97,7 +97,7 @@ pub trait TableMachine: Sized + 'static {
     }
 
     /// As [`StateMachine::IS_ORDERED`](quorate_node::StateMachine::IS_ORDERED), for the lists within values.
-    const IS_ORDERED: bool = false;
+    const IS_ORDERED: bool = true;
 
     /// As [`StateMachine::FORMAT`](quorate_node::StateMachine::FORMAT).
     const FORMAT: Format = Format::Postcard;

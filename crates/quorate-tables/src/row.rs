@@ -51,7 +51,7 @@ pub(crate) trait AnyRow {
     /// A small row with the same fields and variants, and with placeholders where the types accept them.
     fn example(&self) -> Result<EncodedRow, Error>;
 
-    fn digest(&self, is_ordered: bool) -> Result<Digest, quorate_codec::Error>;
+    fn digest(&self, is_ordered: bool) -> Result<(Digest, u64), quorate_codec::Error>;
 }
 
 impl<K: Key, V: Value> TypedRow<K, V> {
@@ -107,11 +107,11 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         self.encode()
     }
 
-    fn digest(&self, is_ordered: bool) -> Result<Digest, quorate_codec::Error> {
+    fn digest(&self, is_ordered: bool) -> Result<(Digest, u64), quorate_codec::Error> {
         if is_ordered {
             quorate_codec::ordered_digest(&self.content.value)
         } else {
-            quorate_codec::comparison_digest(&self.content.value)
+            Ok((quorate_codec::comparison_digest(&self.content.value)?, 0))
         }
     }
 }

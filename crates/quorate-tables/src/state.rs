@@ -198,22 +198,27 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
     }
 
     /// Covers the decoded rows. The stored bytes depend on the program that wrote each row, and on the order of its hash maps.
-    fn digest(view: &View, check_wanted: &mut dyn FnMut() -> io::Result<()>) -> Result<Digest, Failed> {
+    fn digest(
+        view: &View,
+        check_wanted: &mut dyn FnMut() -> io::Result<()>,
+    ) -> Result<(Digest, Option<u64>), Failed> {
         // Two programs compare their digests only if `fields` is equal. So it also covers the settings that change `values`.
-        let mut fields = xxh3_64_with_seed(b"tables", M::IS_ORDERED.into());
+        let mut fields = xxh3_64_with_seed(b"tables", 0);
         for path in view.schema.tables().flat_map(|table| table.dropped) {
             fields = xxh3_64_with_seed(path.as_bytes(), fields);
         }
 
         let mut values = 0_u64;
+        let mut order = 0_u64;
         for stored in view.all_rows() {
             check_wanted()?;
             let stored = stored?;
-            let digest = view.schema.decode(&stored.key, &stored.value)?.digest(M::IS_ORDERED)?;
+            let (digest, in_order) = view.schema.decode(&stored.key, &stored.value)?.digest(M::IS_ORDERED)?;
             values = values.wrapping_add(xxh3_64_with_seed(&stored.key, digest.values));
             fields = fields.wrapping_add(digest.fields);
+            order = order.wrapping_add(xxh3_64_with_seed(&stored.key, in_order));
         }
-        Ok(Digest { values, fields })
+        Ok((Digest { values, fields }, M::IS_ORDERED.then_some(order)))
     }
 
     fn compared_version() -> u64 {

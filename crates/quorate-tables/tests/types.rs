@@ -176,7 +176,7 @@ fn digests_differ_exactly_if_the_decoded_rows_do() {
     type Reader = Tables<OneTable<u8, HashMap<u8, Noted>>>;
     fn digest<V: quorate_tables::Value>(key: u8, value: impl Fn() -> V) -> u64 {
         let stored = Stored::new([(key, HashMap::<u8, V>::from_iter((0..20).map(|inner| (inner, value()))))]);
-        Reader::digest(&Reader::open(stored.path()).unwrap().view(), &mut || Ok(())).unwrap().values
+        Reader::digest(&Reader::open(stored.path()).unwrap().view(), &mut || Ok(())).unwrap().0.values
     }
     let usual = digest(1, || noted(""));
     assert_eq!(usual, digest(1, || Plain { cents: 5 }));

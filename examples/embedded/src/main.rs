@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
+use axum::Router;
 use axum::extract::State;
 use axum::routing::post;
-use axum::{Json, Router};
 use clap::{Parser, Subcommand};
 use quorate_node::{Node, StateMachine};
-use quorate_service::{ApiError, Command, Failure, Global, ServeArgs, Service};
+use quorate_service::{ApiError, Command, Failure, Global, Json, ServeArgs, Service};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};

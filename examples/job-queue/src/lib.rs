@@ -65,7 +65,6 @@ pub enum Response {
 impl StateMachine for Queue {
     type Command = Command;
     type Response = Response;
-    const IS_ORDERED: bool = true;
 
     fn apply(&mut self, index: u64, command: Command) -> Response {
         match command {

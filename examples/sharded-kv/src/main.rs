@@ -14,11 +14,11 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_host::fs::File;
 use quorate_node::fleet::{GroupId, Limits, Placement};
+use quorate_service::axum::Router;
 use quorate_service::axum::extract::{Path, State};
 use quorate_service::axum::http::StatusCode;
 use quorate_service::axum::routing::{get, post};
-use quorate_service::axum::{Json, Router};
-use quorate_service::{ApiError, Lossless, Service, clap};
+use quorate_service::{ApiError, Json, Service, clap};
 
 use crate::range::FIRST;
 use crate::store::Store;
@@ -72,10 +72,7 @@ fn main() -> ExitCode {
 }
 
 /// Creates the first range.
-async fn create(
-    State(store): State<Store>,
-    Lossless(placement): Lossless<Placement>,
-) -> Result<(), ApiError> {
+async fn create(State(store): State<Store>, Json(placement): Json<Placement>) -> Result<(), ApiError> {
     store.fleet.create(FIRST, placement).await?;
     Ok(())
 }

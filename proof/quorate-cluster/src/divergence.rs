@@ -50,7 +50,10 @@ pub(crate) trait Replicas {
     /// The text of the alarm `diverged`, which is empty without one.
     async fn alarm(&mut self, machine: u64) -> Played<String>;
     async fn leads(&mut self, machine: u64, group: u64) -> Played<bool>;
-    async fn is_stained(&mut self, machine: u64, group: u64) -> Option<bool>;
+    /// Whether a read on this machine shows the stain. `None` if the read fails.
+    async fn reads_stain(&mut self, machine: u64, group: u64) -> Option<bool>;
+    /// The text in a forced backup.
+    async fn force_backup(&mut self, machine: u64) -> Option<String>;
     /// A number that grows with each snapshot that the node installs.
     async fn snapshots_installed(&mut self, machine: u64) -> Option<u64>;
     /// Returns false if the command is too new.
@@ -252,6 +255,8 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
         let named = named.and_then(|rest| rest.split(' ').next()?.parse().ok());
         let has_index = if in_response { named == index } else { named >= index };
         if has_index && text.contains(words) && alarms.is_empty() && !leads {
+            let is_served = !is_late && nodes.reads_stain(machine, group).await == Some(true);
+            ensure(!is_served, Promise::Notices, || format!("machine {machine} is outvoted, and serves its wrong state"))?;
             nodes.count(if is_late { "changed programs noticed" } else { "defects outvoted" });
             with_defect(|defect| defect.is_outvoted = !is_late);
             return Ok(None);
@@ -264,7 +269,7 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
             deployment(|all| all.is_blurred |= group != 0);
             return Ok(None);
         }
-        let is_gone = in_state && nodes.is_stained(machine, group).await == Some(false)
+        let is_gone = in_state && is_stained(nodes, machine, group).await == Some(false)
             || testimony == Testimony::Missing && text.is_empty();
         Ok((!is_gone).then(|| format!("machine {machine} is wrong at {index:?}, leads: {leads}, and says {text:?}; others say {alarms:?}")))
     })
@@ -275,7 +280,7 @@ async fn await_alarm(nodes: &mut impl Replicas, act: Act, witnesses: &Witnesses)
         nodes.end(machine, act.has("found-by=verify")).await?;
         nodes.launch(machine).await?;
         let is_silent =
-            nodes.alarm(machine).await?.is_empty() && nodes.is_stained(machine, group).await == Some(true);
+            nodes.alarm(machine).await?.is_empty() && is_stained(nodes, machine, group).await == Some(true);
         ensure(!is_silent || deployment(|all| all.is_blurred), Promise::Notices, || {
             "a restart ends the alarm".to_owned()
         })?;
@@ -288,7 +293,7 @@ pub(crate) async fn end_defect(nodes: &mut impl Replicas) -> Played {
     let Some(Defect { machine, group, .. }) = deployment(|all| all.defect.clone()) else { return Ok(()) };
     nodes.recover_all().await?;
     until(nodes, Promise::WayOut, async |nodes| {
-        let Some(is_stained) = nodes.is_stained(machine, group).await else {
+        let Some(is_stained) = is_stained(nodes, machine, group).await else {
             return Ok(Some(format!("machine {machine} does not serve")));
         };
         with_defect(|defect| (defect.in_state, defect.in_response) = (false, false));
@@ -310,6 +315,16 @@ pub(crate) async fn end_defect(nodes: &mut impl Replicas) -> Played {
         nodes.count("defects that a snapshot has blurred");
     }
     Ok(())
+}
+
+/// Whether the state of a machine has the stain. An outvoted replica shows its state only in a forced backup.
+async fn is_stained(nodes: &mut impl Replicas, machine: u64, group: u64) -> Option<bool> {
+    if let Some(is_stained) = nodes.reads_stain(machine, group).await {
+        return Some(is_stained);
+    }
+    let backup = nodes.force_backup(machine).await?;
+    nodes.count("forced backups");
+    Some(backup.contains(&STAIN.to_string()))
 }
 
 async fn alarms(nodes: &mut impl Replicas) -> Played<BTreeMap<u64, String>> {

@@ -108,7 +108,7 @@ pub(crate) enum Promise {
     /// Fleet: a move does not end although its new nodes are healthy and no partial partition separates its nodes from a leader, the
     /// preferred voter does not lead after the leader's back-off, or the removal of a node is refused although spare nodes exist.
     Moves,
-    /// With replicas that differ: a wrong replica has no alarm with the right index, goes on leading, or loses the alarm in a restart; or
+    /// With replicas that differ: a wrong replica has no alarm with the right index, goes on leading or serving, or loses the alarm in a restart; or
     /// `replay` misses a changed `apply`.
     Notices,
     /// Servers and services: a value of a concurrent client has two revisions.

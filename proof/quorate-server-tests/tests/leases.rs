@@ -106,6 +106,21 @@ async fn a_transaction_changes_all_keys_at_one_revision_or_none() {
     assert_eq!(changes, [("c", true, 8), ("a", false, 8)]);
 }
 
+/// The cluster time may run 1 % fast, and gain 0.1 s.
+#[test]
+fn a_time_to_live_has_a_margin_for_the_cluster_time() {
+    let with_margin = |command| Command::WithMargin { token: None, command: Box::new(command) };
+    let mut state = State::default();
+    state.apply(with_margin(Command::GrantLease { ttl_ms: 890, prefix: String::new() }));
+    state.apply(with_margin(write([leased("a", 1), put("b", Some(Expiry::AfterMs(9800)))])));
+    assert_eq!(state.0.next_wake(), Some(Time::from_millis(1000)));
+
+    assert_eq!(state.at(999).apply(with_margin(Command::RenewLease(1))), Response::Done);
+    assert_eq!(state.at(1998).wake().keys(), ["a", "b"]);
+    assert_eq!(state.at(1999).wake().keys(), ["b"]);
+    assert_eq!(state.0.next_wake(), Some(Time::from_millis(10_000)));
+}
+
 #[test]
 fn a_key_expires_at_its_time_unless_it_is_written_again() {
     let mut state = State::default();

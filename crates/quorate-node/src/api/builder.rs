@@ -60,10 +60,10 @@ pub struct Builder {
     pub(crate) insecure_peers: bool,
     pub(crate) state_may_block: bool,
     pub(crate) verify_every: Option<Duration>,
-    pub(crate) stops_serving_if_diverged: bool,
     /// Whether the state is the catalog of a fleet.
     pub(crate) has_groups: bool,
     pub(crate) holds_cluster_version: bool,
+    pub(crate) needs_cache_flush: bool,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::TlsFiles>,
     #[cfg(feature = "tls")]
@@ -133,9 +133,9 @@ impl Builder {
             insecure_peers: false,
             state_may_block: false,
             verify_every: Some(Duration::from_secs(3600)),
-            stops_serving_if_diverged: false,
             has_groups: false,
             holds_cluster_version: false,
+            needs_cache_flush: true,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -205,6 +205,13 @@ impl Builder {
     /// release. [`Node::raise_cluster_version`](crate::Node::raise_cluster_version) still raises the version.
     pub fn hold_cluster_version(mut self) -> Self {
         self.holds_cluster_version = true;
+        self
+    }
+
+    /// Lets the node start on a file system whose syncs do not flush the cache of the drive, which is UFS on FreeBSD. A power failure can
+    /// then lose acknowledged writes and votes, unless that cache is switched off or protected against power loss.
+    pub fn without_cache_flush(mut self) -> Self {
+        self.needs_cache_flush = false;
         self
     }
 
@@ -381,18 +388,6 @@ impl Builder {
     /// members, and [`Node::verify`](crate::Node::verify) works.
     pub fn verify_every(mut self, interval: Option<Duration>) -> Self {
         self.verify_every = interval;
-        self
-    }
-
-    /// Lets a replica that differs from the majority stop serving, until it agrees again. By default, it only raises an alarm.
-    ///
-    /// Its reads, backups and subscriptions fail, and the node is not [ready](crate::Node::ready); in a fleet, only the reads of that group fail.
-    /// It still votes, stores entries and forwards commands. [`Node::read_stale`](crate::Node::read_stale) cannot fail, so ask
-    /// [`Node::is_serving`](crate::Node::is_serving) before it. It sends no snapshot, even if a quorum depends on that.
-    ///
-    /// A node whose replay differs from its own past is not ready either, so that a rolling upgrade halts. It serves until it is outvoted.
-    pub fn stop_serving_if_diverged(mut self) -> Self {
-        self.stops_serving_if_diverged = true;
         self
     }
 

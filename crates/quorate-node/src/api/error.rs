@@ -83,6 +83,11 @@ pub enum NotAccepted {
         KEPT_BYTES_MAX >> 20
     )]
     TooManyKeyBytes,
+    /// An earlier command of its [batch with a key](crate::Node::propose_many_with_key) was not applied, or its outcome is unknown.
+    #[error(
+        "an earlier command of the batch has failed; send the whole batch again, with the same idempotency key"
+    )]
+    EarlierFailed,
 }
 
 impl NotAccepted {
@@ -95,6 +100,7 @@ impl NotAccepted {
             | Self::NoSpace
             | Self::TooManyKeys
             | Self::TooManyKeyBytes
+            | Self::EarlierFailed
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,
         }
@@ -285,7 +291,7 @@ pub enum ReadError {
         /// The error of the last attempt, and its remedy.
         cause: String,
     },
-    /// The node has [stopped serving](crate::Builder::stop_serving_if_diverged).
+    /// The node has [stopped serving](crate::Node::is_serving), because a majority has outvoted its state.
     #[error(
         "the state of this node differs from that of the majority; use another member, and refill this one"
     )]
@@ -1052,6 +1058,11 @@ pub enum ConfigError {
         "this survivor has not joined the recovered cluster yet; give the address of the recovered node (--join)"
     )]
     RejoinsWithoutAddress,
+    /// See [`Builder::without_cache_flush`](crate::Builder::without_cache_flush).
+    #[error(
+        "the data directory is on UFS, where a sync does not flush the cache of the drive, so a power failure can lose acknowledged writes; use ZFS, or start with --without-cache-flush (`Builder::without_cache_flush`) if that cache is switched off or protected against power loss"
+    )]
+    NoCacheFlush,
 }
 
 /// Converts an error to one whose text includes it. Unlike `#[from]`, this does not make it the `source()` too: a report

@@ -35,6 +35,8 @@ pub enum DivergenceKind {
     Response,
     /// The state.
     State,
+    /// Only the order of a list in the state. The member goes on serving; see [`IS_ORDERED`](crate::StateMachine::IS_ORDERED).
+    Order,
 }
 
 /// The result of [`Node::verify`](crate::Node::verify).
@@ -136,6 +138,18 @@ impl Divergence {
         match self.kind {
             DivergenceKind::Response => write!(f, "node {node} has another response to log entry {index}")?,
             DivergenceKind::State => write!(f, "node {node} has another state at index {index}")?,
+            DivergenceKind::Order => write!(f, "node {node} has a list in another order at index {index}")?,
+        }
+        let others: Vec<_> = self.differs_from.iter().map(|other| format!("node {other}")).collect();
+        if self.kind == DivergenceKind::Order {
+            let others =
+                if others.is_empty() { "before its restart".to_owned() } else { others.join(" and ") };
+            let option = group.map(|group| format!(" --group {group}")).unwrap_or_default();
+            return write!(
+                f,
+                " than {others}, and goes on serving. If that list is a hash table, whose order means nothing, set `const IS_ORDERED: bool \
+                 = false` in the state machine. Otherwise correct `apply`, and run `member refill {node}{option}`"
+            );
         }
         if self.differs_from.is_empty() {
             return f.write_str(
@@ -143,10 +157,9 @@ impl Divergence {
                  former program. To accept the new result, stop the node, and remove the file `checksums` from its data directory",
             );
         }
-        let others: Vec<_> = self.differs_from.iter().map(|other| format!("node {other}")).collect();
         write!(f, " than {}", others.join(" and "))?;
         f.write_str(match self.is_outvoted {
-            true => ", and is in the minority: if its program is at fault, correct that first. Then ",
+            true => ", and is in the minority, so it serves nothing: if its program is at fault, correct that first. Then ",
             false => {
                 ", and no majority agrees: check that all members run, and that `apply` uses no clock, random number or order of a hash \
                  map. Then "

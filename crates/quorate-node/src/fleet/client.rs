@@ -142,7 +142,7 @@ impl FleetClient {
         frees_space: bool,
         mut budget: RetryBudget,
     ) -> Result<EncodedResponse, GroupError> {
-        let size = command.payload.len();
+        let size = command.limited_bytes();
         let max = self.limits.command_bytes;
         if size > max {
             return Err(GroupError::TooLarge { size, max });

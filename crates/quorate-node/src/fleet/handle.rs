@@ -13,6 +13,7 @@
 //! | `probe.rs` | what only a test cluster asks |
 
 mod backup;
+mod conversion;
 pub(crate) mod group;
 mod import;
 mod observe;

@@ -116,7 +116,7 @@ impl Eligibility {
             (HealthCondition::StateDamaged, self.local.state().damage().is_some()),
             (HealthCondition::StateHalted, self.local.state().is_halted()),
             (HealthCondition::DiskFull, self.space.is_full()),
-            (HealthCondition::Diverged, self.local.state().divergences.is_outvoted(MAIN)),
+            (HealthCondition::Diverged, !self.local.state().divergences.serves(MAIN)),
             (HealthCondition::ReplayMismatch, differs_from_past),
         ];
         for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {

@@ -12,7 +12,7 @@ use quorate_grpc::{Transport, TransportOptions};
 use tokio::time::Instant;
 
 use crate::api::builder::{Builder, Fresh, millis};
-use crate::api::error::{BootstrapError, StartError, StopReason};
+use crate::api::error::{BootstrapError, ConfigError, StartError, StopReason};
 use crate::api::member::Member;
 use crate::cluster::fleet_hooks::FleetRole;
 use crate::cluster::local_member::LocalMember;
@@ -236,9 +236,8 @@ async fn prepare_state(
     let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));
     let (checkpoint, diverged) = Host::default().blocking(read).await.unwrap_or_default();
     state.audit().compare_with(options.verify_every.and(checkpoint));
-    // Without comparisons, a stored alarm would never end.
-    if options.verify_every.is_some() || options.stops_serving_if_diverged {
-        state.divergences.load(diverged, options.stops_serving_if_diverged);
+    for (key, divergence) in diverged {
+        state.divergences.insert(key, divergence);
     }
     #[cfg(feature = "testing")]
     drop(OBSERVER.try_with(|observer| state.audit().observer.set(observer.clone())));
@@ -330,9 +329,13 @@ pub(crate) async fn open_identity(options: Builder) -> Result<DirectoryIdentity,
     let id = options.id;
     let may_create = options.fresh != Fresh::Refuse;
     let votes = options.votes;
+    let needs_cache_flush = options.needs_cache_flush;
     let opened = Host::default()
         .blocking(move || {
             let identity = DirectoryIdentity::open(&dir, id, may_create)?;
+            if needs_cache_flush && file_system::lacks_cache_flush(&dir) {
+                return Err(ConfigError::NoCacheFlush.into());
+            }
             // Before the node listens: from then on, it can get a cluster at any moment. A directory that has run before may be a
             // learner without knowing it, so it gets the intent to vote only from its join (`VoteIntent::UnlessMember`).
             let is_first_start = identity.incarnation() == 1;

@@ -197,6 +197,10 @@ impl UntypedNode {
         Box::pin(self.backups.backup(within))
     }
 
+    pub(crate) fn force_backup(&self, within: Duration) -> BoxFuture<'_, Result<Backup, BackupError>> {
+        Box::pin(self.backups.force_backup(within))
+    }
+
     pub(crate) fn ask_voters(&self, question: Bytes, within: Duration) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(self.queries.ask_voters(question, within))
     }

@@ -15,9 +15,10 @@ use serde::Serialize;
 use crate::api::error::{StartError, StopReason};
 use crate::api::verification::DivergenceKind;
 use crate::offline::inspect::Stopped;
+use crate::state::application::digest::StateDigest;
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::state_machine::StateMachine;
-use crate::state::checks::audit::{Audited, Checkpoint};
+use crate::state::checks::audit::{Audited, Checkpoint, StateComparison};
 use crate::state::checks::command_types::{CommandTypes, ProgramCommands};
 use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
@@ -179,7 +180,7 @@ pub(crate) struct ReplayTrial<'a> {
     /// Whether the node has stopped there.
     is_final: bool,
     /// The digest of its state at that end, or why there is none.
-    expected: Result<u64, &'static str>,
+    expected: Result<StateDigest, &'static str>,
     /// Whether the state was the same there, and no command has followed.
     is_same: bool,
     difference: Option<(DivergenceKind, u64)>,
@@ -197,7 +198,9 @@ impl<'a> ReplayTrial<'a> {
             let (before, now) = (earlier.schemes, state.schemes());
             known_end = earlier.responses.range().end;
             expected = match earlier.state {
-                Some(digest) if before.state == now.state => Ok(digest),
+                Some(content) if before.state == now.state => {
+                    Ok(StateDigest { content, order: earlier.order })
+                }
                 None if before.is_comparable(now, DivergenceKind::State) => Err(NO_DIGEST),
                 _ => Err(OTHER_VERSION),
             };
@@ -260,21 +263,19 @@ impl<'a> ReplayTrial<'a> {
     }
 
     fn compare_state(&mut self) {
-        if self.difference.is_none()
-            && self.end() == self.known_end
-            && let Some(is_same) = self.has_expected_state()
-        {
-            self.is_same = is_same;
-            self.difference =
-                (!self.is_same).then_some((DivergenceKind::State, self.known_end.saturating_sub(1)));
+        if self.difference.is_some() || self.end() != self.known_end {
+            return;
         }
-    }
-
-    fn has_expected_state(&self) -> Option<bool> {
-        match self.expected {
-            Ok(expected) => Some(self.state.digest().ok()? == expected),
-            Err(OTHER_VERSION) => self.state.has_state(self.checkpoint.as_ref()?),
-            Err(_) => None,
+        let comparison = match (&self.checkpoint, self.expected) {
+            (_, Ok(expected)) => {
+                self.state.digest().map_or(StateComparison::Unknown, |now| StateComparison::of(expected, now))
+            }
+            (Some(checkpoint), Err(OTHER_VERSION)) => self.state.compare_state(checkpoint),
+            _ => StateComparison::Unknown,
+        };
+        self.is_same = comparison == StateComparison::Same;
+        if let StateComparison::Differs(kind) = comparison {
+            self.difference = Some((kind, self.known_end.saturating_sub(1)));
         }
     }
 
@@ -292,8 +293,8 @@ impl<'a> ReplayTrial<'a> {
             }
         };
         let digest = match self.expected {
-            Ok(digest) if self.is_same => digest,
-            _ => self.state.digest()?,
+            Ok(digest) if self.is_same => digest.content,
+            _ => self.state.digest()?.content,
         };
         let (index, digest) = (self.end().checked_sub(1), Some(format!("{digest:016x}")));
         Ok(Replay {
@@ -335,6 +336,10 @@ impl fmt::Display for Replay {
             ReplayVerdict::Differs { kind: DivergenceKind::State, at } => {
                 write!(f, "the state at index {at} differs")
             }
+            ReplayVerdict::Differs { kind: DivergenceKind::Order, at } => write!(
+                f,
+                "the order of a list in the state at index {at} differs; if that list is a hash table, set IS_ORDERED to false"
+            ),
             ReplayVerdict::NotCompared { cause } if self.responses_compared > 0 => {
                 write!(f, "the compared responses are the same, but the state was not compared: {cause}")
             }

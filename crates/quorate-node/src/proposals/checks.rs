@@ -101,7 +101,7 @@ impl Proposals {
     }
 
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
-        let size = command.payload.len();
+        let size = command.limited_bytes();
         let max = self.command_bytes_max;
         if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
     }

@@ -9,11 +9,12 @@ use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::idempotency_key::IdempotencyKey;
 use crate::cluster::messages::Proposed;
 use crate::proposals::Proposals;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::LogCommand;
 use crate::state::records::idempotency::KeyedRequest;
 
 impl Proposals {
-    /// Proposes the commands of one request with a key. If the first fails, the others are not proposed.
+    /// Proposes the commands of one request with a key. No command is applied before all earlier ones are.
     pub(crate) async fn propose_with_key(
         self: &Arc<Self>,
         key: IdempotencyKey,
@@ -23,23 +24,36 @@ impl Proposals {
     ) -> Result<Vec<Proposed>, ProposeError> {
         let started = Instant::now();
         let remaining = || within.saturating_sub(started.elapsed());
-        let mut keyed = commands.into_iter().zip(0..).map(|(command, part)| {
-            let request = KeyedRequest {
-                key: IdempotencyKey { part, ..key.clone() },
-                digest,
-                needs_time: command.stamp().is_some(),
-            };
-            command.with_key(&request).map_err(|cause| ProposeError::from(NotAccepted::Invalid { cause }))
-        });
+        let mut keyed = Vec::with_capacity(commands.len());
+        for (command, part) in commands.into_iter().zip(0..) {
+            let key = IdempotencyKey { part, ..key.clone() };
+            let request = KeyedRequest { key, digest, needs_time: command.stamp().is_some() };
+            let command = command.with_key(&request).map_err(|cause| NotAccepted::Invalid { cause })?;
+            // No retry could get past this command.
+            self.check_size(&command)?;
+            keyed.push(command);
+        }
 
+        let mut keyed = keyed.into_iter();
         let Some(first) = keyed.next() else { return Ok(Vec::new()) };
         // The first command claims the key for the whole batch. If all were proposed at once, a longer batch with a used key would have
         // its additional commands applied.
-        let response = self.propose(first?, None, remaining()).await?;
-        let mut results = vec![Ok(response)];
+        let mut results = vec![Ok(self.propose(first, None, remaining()).await?)];
 
-        let rest = keyed.map(|command| (None, command)).collect();
-        results.extend(self.propose_many(rest, remaining()).await);
+        if self.local.state().cluster_version() >= ClusterVersion::V6 {
+            let rest = keyed.map(|command| (None, Ok(command.after_previous()))).collect();
+            results.extend(self.propose_many(rest, remaining()).await);
+            return Ok(results);
+        }
+        // A member with the previous release would apply a command whose predecessor has failed.
+        for command in keyed {
+            results.push(match results.last() {
+                Some(Ok(_) | Err(ProposeError::NoResponse { .. })) => {
+                    self.propose(command, None, remaining()).await
+                }
+                _ => Err(NotAccepted::EarlierFailed.into()),
+            });
+        }
         Ok(results)
     }
 

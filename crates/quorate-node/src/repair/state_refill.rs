@@ -227,7 +227,7 @@ impl StateRepair {
 
     /// Checks that this node has a state that it can send.
     pub(crate) fn holds_state(&self) -> Result<(), String> {
-        if self.local.state().divergences.is_outvoted(MAIN) {
+        if !self.local.state().divergences.serves(MAIN) {
             return Err("its state differs from that of the majority".to_owned());
         }
         match self.local.is_log_only() || self.local.state().damage().is_some() {

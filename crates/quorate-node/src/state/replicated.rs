@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 
 use quorate::metrics::LatencyHistogram;
 use quorate::rt::nonpoison::{Mutex, RwLock};
-use quorate::sessions::{RequestId, Sessions};
+use quorate::sessions::Sessions;
 use quorate::storage::EntryResponder;
 use quorate::watch;
 use quorate_log::Directory;
@@ -331,16 +331,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         if !self.divergences.serves(MAIN) {
             return None;
         }
-        let answer = self.sessions.lock().response(id).cloned();
-        answer.map(|answer| reply_to_duplicate(&*self.application, &answer, command))
-    }
-
-    /// The same for a request whose id this node has assigned, so that the commands need no comparison.
-    pub(crate) fn reply_to_own(&self, id: RequestId) -> Option<ApplyReply> {
-        if !self.divergences.serves(MAIN) {
-            return None;
-        }
-        self.sessions.lock().response(id).map(|answer| answer.reply.clone())
+        self.sessions.lock().response(id).map(|answer| reply_to_duplicate(answer, command))
     }
 
     /// Applies one entry, and notifies the readers that wait for it. Returns the response to a command, if it
@@ -467,8 +458,10 @@ mod tests {
         SNAPSHOT_FORMAT_EXTRAS, SNAPSHOT_FORMAT_MIN, SNAPSHOT_FORMAT_PLAIN, SNAPSHOT_FORMAT_SETTINGS,
         read_header,
     };
+    use crate::state::records::idempotency::request_digest;
     use crate::state::records::raft_types::EntryPayload;
     use crate::state::records::settings::{ClusterCommand, ClusterSettings};
+    use quorate::sessions::RequestId;
 
     type Entry = EntryOf<NodeConfig>;
 
@@ -630,17 +623,21 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_another_command_is_refused_and_the_state_does_not_depend_on_it() {
+    fn an_id_of_another_command_is_refused_also_after_a_snapshot() {
+        let remote = |index, number| {
+            let EntryPayload::Normal(command) = repeated(index, number, None).payload.clone() else {
+                panic!()
+            };
+            entry(index, EntryPayload::Normal(command.with_digest(request_digest::<Sum>(&[number]).unwrap())))
+        };
         let replicated = used();
-        let first = apply(&replicated, repeated(6, 10, None)).unwrap();
-        let before = snapshot(&replicated);
-        assert_eq!(apply(&replicated, repeated(7, 11, None)).unwrap(), ApplyReply::Reused);
-        assert_eq!(apply(&replicated, repeated(8, 10, None)).unwrap(), first);
-        // A member that read the first request from a snapshot cannot tell.
+        let first = apply(&replicated, remote(6, 10)).unwrap();
         let other: Arc<ReplicatedState> = ReplicatedState::new(ApplicationState::new(Sum::default()));
-        other.install(Some(entry(6, EntryPayload::Blank).log_id), &mut before.as_slice()).unwrap();
-        assert_eq!(apply(&other, repeated(7, 11, None)).unwrap(), first);
-        apply(&other, repeated(8, 10, None)).unwrap();
+        other.install(replicated.position().applied, &mut snapshot(&replicated).as_slice()).unwrap();
+        for state in [&replicated, &other] {
+            assert_eq!(apply(state, remote(7, 11)).unwrap(), ApplyReply::Reused);
+            assert_eq!(apply(state, remote(8, 10)).unwrap(), first);
+        }
         assert_eq!(snapshot(&other), snapshot(&replicated));
     }
 

@@ -16,15 +16,18 @@ use crate::api::member::ClusterId;
 use crate::api::verification::Divergence;
 use crate::atomic_files::{read_small, remove_file, replace_file, sync};
 use crate::state::application::command::{decode, decode_first, encode, invalid};
-use crate::state::checks::audit::{Checkpoint, OldCheckpoint};
+use crate::state::checks::audit::{Checkpoint, CheckpointV1, CheckpointV2};
 
-pub(crate) const CHECKSUMS: AuditFile<Checkpoint, OldCheckpoint> = AuditFile("checksums", 2, PhantomData);
+pub(crate) const CHECKSUMS: AuditFile<Checkpoint, CheckpointV1, CheckpointV2> =
+    AuditFile("checksums", 3, PhantomData);
 pub(crate) const DIVERGED: AuditFile<Divergence> = AuditFile("diverged", 1, PhantomData);
 
-/// The name of a file, and the version that is written. `First` is the value in version 1.
-pub(crate) struct AuditFile<T, First = T>(&'static str, u32, PhantomData<(T, First)>);
+/// The name of a file, and the version that is written. `V1` and `V2` are the values in older versions.
+pub(crate) struct AuditFile<T, V1 = T, V2 = T>(&'static str, u32, PhantomData<(T, V1, V2)>);
 
-impl<T: Serialize + DeserializeOwned, First: DeserializeOwned + Into<T>> AuditFile<T, First> {
+impl<T: Serialize + DeserializeOwned, V1: DeserializeOwned + Into<T>, V2: DeserializeOwned + Into<T>>
+    AuditFile<T, V1, V2>
+{
     /// Blocks.
     pub(crate) fn read(&self, dir: &Path, cluster: Option<ClusterId>) -> BTreeMap<u64, T> {
         let read = || {
@@ -33,13 +36,8 @@ impl<T: Serialize + DeserializeOwned, First: DeserializeOwned + Into<T>> AuditFi
             let ((format, owner), values): ((u32, Option<ClusterId>), _) = decode_first(content).ok()?;
             match format {
                 _ if owner != cluster || format > self.1 => None,
-                1 => Some(
-                    decode::<Vec<(u64, First)>>(values)
-                        .ok()?
-                        .into_iter()
-                        .map(|(key, old)| (key, old.into()))
-                        .collect(),
-                ),
+                1 => converted::<V1, T>(values),
+                2 => converted::<V2, T>(values),
                 _ => decode(values).ok(),
             }
         };
@@ -63,6 +61,11 @@ impl<T: Serialize + DeserializeOwned, First: DeserializeOwned + Into<T>> AuditFi
     }
 }
 
+fn converted<Old: DeserializeOwned + Into<T>, T>(values: &[u8]) -> Option<BTreeMap<u64, T>> {
+    let values: Vec<(u64, Old)> = decode(values).ok()?;
+    Some(values.into_iter().map(|(key, old)| (key, old.into())).collect())
+}
+
 fn crc_of(content: &[u8]) -> [u8; 4] {
     crc32c::crc32c(content).to_le_bytes()
 }
@@ -74,7 +77,7 @@ mod tests {
 
     use super::*;
     use crate::api::verification::DivergenceKind;
-    use crate::state::checks::audit::Audited;
+    use crate::state::checks::audit::{Audited, StateComparison};
     use crate::test_group::{TestGroup, dir, run};
 
     #[test]
@@ -104,15 +107,20 @@ mod tests {
             DIVERGED.write(&dir, None, &divergences).unwrap();
             let files =
                 [CHECKSUMS.0, DIVERGED.0].map(|name| (name.to_owned(), fs::read(dir.join(name)).unwrap()));
-            golden::check(&crate::golden_tests::folder("audit-2"), &files.into()).unwrap();
+            golden::check(&crate::golden_tests::folder("audit-3"), &files.into()).unwrap();
             assert_eq!((CHECKSUMS.read(&dir, None), DIVERGED.read(&dir, None)), (checkpoints, divergences));
             assert!(DIVERGED.read(&dir, node.local.cluster_id()).is_empty());
+
+            let second = golden::read(&crate::golden_tests::folder("audit-2")).unwrap();
+            let fields = CHECKSUMS.read(&dir, None)[&0].fields.clone();
+            fs::write(dir.join(CHECKSUMS.0), &second[CHECKSUMS.0]).unwrap();
+            assert_eq!(CHECKSUMS.read(&dir, None)[&0].fields, fields);
 
             let released = golden::read(&crate::golden_tests::folder("audit-1")).unwrap();
             assert_eq!(released[DIVERGED.0], fs::read(dir.join(DIVERGED.0)).unwrap());
             fs::write(dir.join(CHECKSUMS.0), &released[CHECKSUMS.0]).unwrap();
             let old = &CHECKSUMS.read(&dir, None)[&0];
-            assert_eq!((old.state.is_some(), state.has_state(old)), (true, None));
+            assert_eq!((old.state.is_some(), state.compare_state(old)), (true, StateComparison::Unknown));
             assert!(!old.schemes.is_comparable(state.schemes(), DivergenceKind::Response));
         });
     }

@@ -116,6 +116,11 @@ pub enum BackupError {
     /// The node belongs to a [fleet](crate::fleet). Its own state only lists the groups.
     #[error("cannot take a backup: this node's own state holds no data of its groups; use Fleet::backup")]
     HasGroups,
+    /// [`Fleet::force_backup`](crate::fleet::Fleet::force_backup) has nothing to save.
+    #[error(
+        "no replica of this node is outvoted: ask the node that has the alarm `diverged`, or take an ordinary backup"
+    )]
+    NotOutvoted,
     /// A backup of many groups lacks some of them, or was given up.
     #[error("the backup is incomplete: {cause}")]
     Incomplete {

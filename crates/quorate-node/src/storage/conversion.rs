@@ -2,7 +2,11 @@
 //!
 //! The new store gets its marker only after it has read the snapshot and replayed the log. Until then, the snapshots stay. So after an
 //! error or a crash, the former program starts as before.
+//!
+//! No node can tell whether the application has converted all of the snapshot. So the snapshot stays as a backup, which the former program
+//! restores.
 
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,11 +16,14 @@ use quorate_host::{Host, HostDirectory};
 use quorate_log::Log;
 
 use crate::api::error::{StartError, is_lack_of_space};
+use crate::api::member::ClusterId;
 use crate::lifecycle::Lifecycle;
 use crate::state::records::raft_types::{AppliedPosition, NodeConfig};
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::state::replicated::stores::{Prepared, StoreLocation};
+use crate::state::replicated::views::SerializedView;
+use crate::storage::backup_file::Backup;
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{unusable, unwritten};
 use crate::storage::open::NodeStorage;
@@ -27,6 +34,7 @@ pub(crate) fn begin(
     data_dir: &Path,
     location: &StoreLocation,
     snapshots: &NodeSnapshots,
+    cluster_id: ClusterId,
 ) -> Result<Prepared<NodeConfig>, StartError> {
     let convert = || {
         // This removes what a crash has left of an earlier attempt.
@@ -36,10 +44,35 @@ pub(crate) fn begin(
             None => location.create(AppliedPosition::default(), Sessions::default(), |_| Ok(())),
         }
     };
-    convert().map_err(|error: io::Error| match is_lack_of_space(&error) {
+    let store = convert().map_err(|error: io::Error| match is_lack_of_space(&error) {
         true => StartError::NoSpace { path: data_dir.join(STATE) },
         false => failed(&error.to_string()),
-    })
+    })?;
+
+    if let Some(snapshot) = snapshots.newest() {
+        let backup = Backup::of(&SerializedView::File(snapshot), cluster_id, None, None).map_err(unsaved)?;
+        let file = backup_path(data_dir, backup.info().index);
+        backup.write_to(&file).map_err(unsaved)?;
+        report_backup(&file);
+    }
+    Ok(store)
+}
+
+/// The file for the state before a conversion. With the index in its name, a later conversion does not replace it by another state.
+pub(crate) fn backup_path(data_dir: &Path, index: u64) -> PathBuf {
+    data_dir.join(format!("before-conversion-{index}.backup"))
+}
+
+pub(crate) fn report_backup(file: &Path) {
+    tracing::warn!(
+        file = %file.display(),
+        "the state moves from memory to disk, and its last snapshot is kept as a backup for the former program; delete that file once you \
+         have checked the data"
+    );
+}
+
+pub(crate) fn unsaved(cause: impl Display) -> StartError {
+    failed(&format!("cannot keep the former state as a backup: {cause}"))
 }
 
 /// A store that has read the snapshot, and has no marker yet.

@@ -17,6 +17,7 @@ use quorate_log::{LogError, LogStore, read_vote};
 
 use crate::api::builder::Builder;
 use crate::api::error::{StartError, is_lack_of_space};
+use crate::api::member::ClusterId;
 use crate::atomic_files::replace_file;
 use crate::state::records::old_formats::EntryCodec;
 use crate::state::records::raft_types::{AppliedPosition, LogId, NodeConfig};
@@ -141,10 +142,11 @@ impl NodeStorage {
                 ReplicatedState::log_only(*command_version)
             }
             StoreFactory::Disk(opener) => {
-                is_converting = identity.cluster_id().is_some() && state_folders::refuse(dir).is_ok();
+                let converted_cluster = identity.cluster_id().filter(|_| state_folders::refuse(dir).is_ok());
+                is_converting = converted_cluster.is_some();
                 let folders = Arc::new(StateFolders::of(dir));
                 let location = StoreLocation { opener: opener.clone(), folders, owner: identity.uid() };
-                open_on_disk(dir, location, &snapshots, &bounds, is_converting)?
+                open_on_disk(dir, location, &snapshots, &bounds, converted_cluster)?
             }
         };
 
@@ -197,17 +199,20 @@ fn open_log(
     Ok(log)
 }
 
-/// Opens a state on disk, and checks that the log continues it.
+/// Opens a state on disk, and checks that the log continues it. `converted_cluster` is set if the state has been in memory so far.
 fn open_on_disk(
     data_dir: &Path,
     location: StoreLocation,
     snapshots: &NodeSnapshots,
     log: &LogState<NodeConfig>,
-    is_converting: bool,
+    converted_cluster: Option<ClusterId>,
 ) -> Result<Arc<ReplicatedState>, OpenFailure> {
-    let store = match is_converting {
-        true => conversion::begin(data_dir, &location, snapshots).map_err(OpenFailure::other)?,
-        false => open_state(data_dir, &location)?,
+    let is_converting = converted_cluster.is_some();
+    let store = match converted_cluster {
+        Some(cluster_id) => {
+            conversion::begin(data_dir, &location, snapshots, cluster_id).map_err(OpenFailure::other)?
+        }
+        None => open_state(data_dir, &location)?,
     };
     let applied = store.position().applied;
     let purged = log.last_purged_log_id;

@@ -24,6 +24,7 @@ use crate::fleet::probe::{FleetProbe, PROBE};
 use crate::fleet::{Fleet, GroupId};
 use crate::node::Node;
 use crate::node::start::OBSERVER;
+use crate::observe::ready::NotReady;
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::state_machine::StateMachine;
 use crate::util::backoff::Backoff;
@@ -532,7 +533,11 @@ impl TestMachines {
                 // The readiness of a fleet also depends on its groups, whose failures must not be blamed on the catalog.
                 self.call(id, &running.process, running.node.inner().wait_linearizable(within)).ok()?;
             } else {
-                self.call(id, &running.process, running.node.ready(within)).ok()?;
+                match self.call(id, &running.process, running.node.ready(within)) {
+                    // A leader that differs from its own past has caught up, and serves until it is outvoted.
+                    Err(NotReady::Diverged) if running.node.is_serving() => {}
+                    ready => ready.ok()?,
+                }
             }
             return self.leading().map(|(id, _)| id).filter(|still| *still == id);
         };

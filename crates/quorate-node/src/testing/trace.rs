@@ -11,7 +11,7 @@ use crate::api::verification::DivergenceKind;
 use crate::fleet::GroupId;
 use crate::fleet::probe::FleetProbe;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, unpanicked};
-use crate::state::application::digest::Schemes;
+use crate::state::application::digest::{Schemes, StateDigest};
 use crate::state::application::disk_state_machine::ApplyCommand;
 use crate::state::application::erased::ApplyPoint;
 use crate::state::application::state_machine::StateMachine;
@@ -65,7 +65,7 @@ struct TracedCommand {
 struct TracedResult {
     schemes: Schemes,
     response: u64,
-    state: Option<u64>,
+    state: Option<StateDigest>,
 }
 
 impl CommandTrace {
@@ -135,10 +135,15 @@ impl CommandTrace {
                 let what = if differ(DivergenceKind::Response, (one.response, two.response)) {
                     "their responses to"
                 } else {
-                    one.state
-                        .zip(two.state)
-                        .filter(|both| states && differ(DivergenceKind::State, *both))
-                        .map(|_| "their states after")?
+                    let (ours, theirs) = one.state.zip(two.state).filter(|_| states)?;
+                    let contents = (ours.content, theirs.content);
+                    if !one.schemes.agrees(two.schemes, DivergenceKind::State, contents)? {
+                        "their states after"
+                    } else if ours.order? != theirs.order? {
+                        "the order of a list (see `IS_ORDERED`) after"
+                    } else {
+                        return None;
+                    }
                 };
                 Some(format!("node {first} and node {other} first differ in {what} {}", traced.shown::<S>()))
             })
@@ -200,7 +205,7 @@ impl TracedLogs {
         }
     }
 
-    fn digest(&mut self, key: TraceKey, replica: &dyn Audited, command: &LogCommand) -> Option<u64> {
+    fn digest(&mut self, key: TraceKey, replica: &dyn Audited, command: &LogCommand) -> Option<StateDigest> {
         let log = self.logs.get_mut(&key)?;
         log.state_bytes += command.payload.len();
         self.digested_bytes = self.digested_bytes.saturating_add(log.state_bytes);

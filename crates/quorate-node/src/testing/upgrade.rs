@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use super::program::{Program, StateSource};
 use super::trace::{CommandTrace, TraceKey, snapshot_of};
 use super::{ClusterKind, TestCluster, fail};
-use crate::state::application::digest::Schemes;
+use crate::observe::ready::NotReady;
+use crate::state::application::digest::{Schemes, StateDigest};
+use crate::state::application::serde_snapshot::for_comparison;
 use crate::state::application::state_machine::StateMachine;
 
 impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
@@ -28,7 +30,10 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
             if let Err(failure) = cluster.check_replicas_run(id) {
                 fail(failure);
             }
-            if let Err(error) = ready {
+            // The checks below name the cause of a difference.
+            if let Err(error) = ready
+                && error != NotReady::Diverged
+            {
                 fail(cluster.failure(format_args!("node {id} is not ready after its upgrade: {error}")));
             }
             let divergences = cluster.run(id, async |node| K::untyped::<New>(node).0.divergences());
@@ -112,9 +117,10 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     }
 }
 
-fn digest<S: StateMachine>(state: &S) -> Result<u64, String> {
+fn digest<S: StateMachine>(state: &S) -> Result<StateDigest, String> {
     let mut bytes = Vec::new();
-    S::write_compared(state.freeze(), &mut bytes)
+    let write = if S::IS_ORDERED { S::write_compared_in_order } else { S::write_compared };
+    for_comparison(|| write(state.freeze(), &mut bytes))?
         .map_err(|error| format!("cannot write a snapshot: {error}"))?;
-    Schemes::of::<S>().state.digest(Box::new(move |out| out.write_all(&bytes)), &|| true)
+    Schemes::of::<S>().state.digest(Box::new(move |out| out.write_all(&bytes)), S::IS_ORDERED, &|| true)
 }

@@ -90,7 +90,7 @@ impl Verifier {
             return Ok(Duration::ZERO);
         }
         replicas.retain(|replica| {
-            let differs = self.local.state().divergences.lock().contains_key(&replica.key);
+            let differs = self.local.state().divergences.get(replica.key).is_some();
             has_mismatch(replica) || !replica.state.audit().record().is_contradicted.unwrap_or(differs)
         });
         let (begun, dir, cluster) = (Instant::now(), self.dir.clone(), self.local.cluster_id());

@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::judge::{ChecksumsAt, Evidence};
 use super::queries::{
-    AuditSummary, CATCH_UP_TIMEOUTS, ChecksumsQuery, DigestQuery, DigestReply, INDEXES_MAX, Query,
-    SummaryQuery, VerdictNotice,
+    AuditSummary, CATCH_UP_TIMEOUTS, ChecksumsQuery, DigestQuery, DigestReply, INDEXES_MAX, OrderVerdict,
+    Query, SummaryQuery, VerdictNotice,
 };
-use super::{Verifier, from_replay};
+use super::{Verifier, from_order, from_replay};
 use crate::api::builder::REQUEST_MAX;
 use crate::api::member::NodeId;
 use crate::api::verification::{DivergenceKind, Verdict, Verification};
@@ -133,25 +133,32 @@ impl<'a> Comparison<'a> {
 
     /// Fails with the position of a member that has missed `end`. One that has not even `reached` the others is left out instead.
     async fn digests_at(&mut self, end: u64, reached: u64) -> Result<BTreeMap<NodeId, u64>, u64> {
-        let query = DigestQuery { end };
+        let query = DigestQuery { end, with_order: true };
+        self.evidence.orders.clear();
         let mut silent = self.remaining();
         let mut replies = FuturesUnordered::from_iter(self.queries(&silent, &query));
         let (begun, mut limit, mut values) = (Instant::now(), REQUEST_MAX, BTreeMap::new());
         let catch_up = self.verifier.local.timeouts().election_max.saturating_mul(2 * CATCH_UP_TIMEOUTS);
         while let Ok(Some((node, reply))) = timeout_at(begun + limit, replies.next()).await {
             silent.remove(&node);
-            let cause = match reply {
-                Ok(DigestReply::Digest(digest)) => {
-                    self.cost = begun.elapsed();
-                    limit = limit.min(self.cost.saturating_mul(SLOWEST_FACTOR).saturating_add(catch_up));
-                    values.insert(node, digest);
-                    continue;
+            let content = match reply {
+                Ok(DigestReply::Digest(content)) => Ok(content),
+                Ok(DigestReply::Ordered { content, order }) => {
+                    self.evidence.orders.insert(node, order);
+                    Ok(content)
                 }
                 Ok(DigestReply::Missed { end }) if end >= reached => return Err(end),
-                Ok(DigestReply::Missed { end }) => format!("it lags by {} entries", reached - end),
-                Err(cause) => cause,
+                Ok(DigestReply::Missed { end }) => Err(format!("it lags by {} entries", reached - end)),
+                Err(cause) => Err(cause),
             };
-            self.evidence.failures.insert(node, cause);
+            match content {
+                Ok(content) => {
+                    self.cost = begun.elapsed();
+                    limit = limit.min(self.cost.saturating_mul(SLOWEST_FACTOR).saturating_add(catch_up));
+                    values.insert(node, content);
+                }
+                Err(cause) => drop(self.evidence.failures.insert(node, cause)),
+            }
         }
         self.evidence.failures.extend(
             silent.into_iter().map(|node| (node, "its digest takes too long; check its disk".to_owned())),
@@ -191,12 +198,19 @@ impl<'a> Comparison<'a> {
                 confirms_replay,
                 is_contradicted,
                 predates_alarm: evidence.known(node).is_none(),
+                order: evidence.order_verdict(node),
             };
             // A member that misses its verdict is still due, and compares itself.
             drop(self.verifier.ask(node, key, &notice).await);
         }
         match (&verdict, summary.replay_mismatch.filter(|_| !confirms_replay)) {
             (Verdict::Differs(found), _) if found.is_outvoted => verdict,
+            (Verdict::Agrees, None) => match evidence.order_verdict(node) {
+                OrderVerdict::Differs(difference) => {
+                    Verdict::Differs(from_order(node, evidence.group, difference))
+                }
+                _ => verdict,
+            },
             (_, None) => verdict,
             (_, Some(mismatch)) => Verdict::Differs(from_replay(node, evidence.group, mismatch)),
         }
@@ -262,13 +276,13 @@ mod tests {
             node.add(7).await;
             let state = node.local.state();
             let wrong = from_replay(1, None, (DivergenceKind::Response, state.applied().unwrap()));
-            state.divergences.lock().insert(MAIN, Divergence { differs_from: vec![2], ..wrong });
+            state.divergences.insert(MAIN, Divergence { differs_from: vec![2], ..wrong });
 
             slow.add_states().await;
             assert!(slow.conclude().await.all_agree());
-            assert!(state.divergences.lock().contains_key(&MAIN));
+            assert!(state.divergences.get(MAIN).is_some());
             node.verifier.verify(None).await;
-            assert!(state.divergences.lock().is_empty());
+            assert!(state.divergences.all().is_empty());
         });
     }
 }

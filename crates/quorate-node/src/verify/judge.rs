@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::quorum::majority;
 
 use super::Participants;
-use super::queries::AuditSummary;
+use super::queries::{AuditSummary, OrderVerdict};
 use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, Verdict};
+use crate::state::checks::audit::OrderDifference;
 
 /// The checksums that some members have for the response or the state at one index.
 #[derive(Debug, Clone)]
@@ -28,6 +29,8 @@ pub(super) struct Evidence {
     /// The entries at which responses differ, in the order of the log.
     pub(super) responses: Vec<ChecksumsAt>,
     pub(super) states: Option<ChecksumsAt>,
+    /// The digests of the order of these states, from the members that have one.
+    pub(super) orders: BTreeMap<NodeId, u64>,
 }
 
 impl Evidence {
@@ -59,6 +62,31 @@ impl Evidence {
             (None, Some(known)) => Verdict::Differs(known.clone()),
             (None, None) => Verdict::NotCompared { cause: self.cause(node) },
         }
+    }
+
+    /// Compares the order of a member's state with that of the members that have the same content.
+    pub(super) fn order_verdict(&self, node: NodeId) -> OrderVerdict {
+        let Some((states, own)) = self.states.as_ref().zip(self.orders.get(&node)) else {
+            return OrderVerdict::NotCompared;
+        };
+        let (same, differs_from): (Vec<_>, Vec<_>) = self
+            .others(states, node, true)
+            .filter(|other| self.orders.contains_key(other))
+            .partition(|other| self.orders.get(other) == Some(own));
+
+        let voters = self.participants.values().filter(|it| it.is_voter).count();
+        let is_voter = |node: &&NodeId| self.participants.get(node).is_some_and(|it| it.is_voter);
+        if same.iter().filter(is_voter).count() >= majority(voters) {
+            OrderVerdict::Agrees
+        } else if differs_from.is_empty() {
+            OrderVerdict::NotCompared
+        } else {
+            OrderVerdict::Differs(OrderDifference { index: states.index, differs_from })
+        }
+    }
+
+    pub(super) fn has_other_order(&self, node: NodeId) -> bool {
+        matches!(self.order_verdict(node), OrderVerdict::Differs(_))
     }
 
     /// The members that differ from another one here, and are not in a majority.

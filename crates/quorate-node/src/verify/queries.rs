@@ -19,8 +19,8 @@ use crate::api::member::NodeId;
 use crate::api::verification::{Divergence, DivergenceKind, RefillError, Verdict};
 use crate::cluster::calls;
 use crate::cluster::messages::PeerCallError;
-use crate::state::application::digest::Schemes;
-use crate::state::checks::audit::Audited;
+use crate::state::application::digest::{Schemes, StateDigest};
+use crate::state::checks::audit::{Audited, OrderDifference};
 
 /// Maximum indexes in a query for checksums.
 pub(super) const INDEXES_MAX: usize = 2048;
@@ -61,6 +61,9 @@ impl Query for ChecksumsQuery {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DigestQuery {
     pub(super) end: u64,
+    /// Whether the coordinator reads [`DigestReply::Ordered`]. That of 0.1.5 does not.
+    #[serde(default)]
+    pub(super) with_order: bool,
 }
 
 impl Query for DigestQuery {
@@ -121,6 +124,10 @@ pub(super) struct AuditSummary {
 #[serde(rename_all = "snake_case")]
 pub(super) enum DigestReply {
     Digest(u64),
+    Ordered {
+        content: u64,
+        order: u64,
+    },
     /// The replica has passed the index, or does not reach it.
     Missed {
         end: u64,
@@ -140,6 +147,18 @@ pub(super) struct VerdictNotice {
     /// Whether the member had no alarm when the comparison began.
     #[serde(default)]
     pub(super) predates_alarm: bool,
+    /// The result for the order of the state. It is apart from `verdict`, which decides whether the replica serves.
+    #[serde(default)]
+    pub(super) order: OrderVerdict,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum OrderVerdict {
+    #[default]
+    NotCompared,
+    Agrees,
+    Differs(OrderDifference),
 }
 
 impl Verifier {
@@ -217,7 +236,7 @@ impl Verifier {
                 let checksums = query.0.iter().take(INDEXES_MAX).map(|index| record.responses.before(*index));
                 json(&query, Ok(checksums.collect()))
             }
-            AuditQuery::Digest(query) => json(&query, self.digest(replica, query.end).await),
+            AuditQuery::Digest(query) => json(&query, self.digest(replica, &query).await),
             AuditQuery::Verdict(notice) => {
                 self.accept(key, &*replica, notice.clone());
                 self.store_divergences().await;
@@ -232,14 +251,18 @@ impl Verifier {
     }
 
     pub(super) fn summary(&self, key: u64, replica: &dyn Audited) -> AuditSummary {
-        let divergence = self.local.state().divergences.lock().get(&key).cloned();
+        let divergence = self.local.state().divergences.get(key);
         let (schemes, range) = (replica.schemes(), replica.audit().range());
         let record = replica.audit().record();
         let epoch = (self.local.identity().incarnation(), record.loads);
         AuditSummary { epoch, schemes, range, divergence, replay_mismatch: record.replay_mismatch }
     }
 
-    async fn digest(&self, replica: Arc<dyn Audited>, end: u64) -> Result<DigestReply, String> {
+    async fn digest(
+        &self,
+        replica: Arc<dyn Audited>,
+        &DigestQuery { end, with_order }: &DigestQuery,
+    ) -> Result<DigestReply, String> {
         let (host, election) = (Host::default(), self.local.timeouts().election_max);
         let permit =
             timeout(election.saturating_mul(CATCH_UP_TIMEOUTS), self.digests.clone().acquire_owned()).await;
@@ -257,13 +280,17 @@ impl Verifier {
                 _ => return Ok(DigestReply::Missed { end: applied() }),
             }
         };
-        let (scheme, (caller, _waiting)) = (replica.schemes().state, oneshot::channel::<()>());
-        let digest = host.blocking(move || (scheme.digest(view, &|| !caller.is_closed()), permit).0);
+        let (caller, _waiting) = oneshot::channel::<()>();
+        let digest = host.blocking(move || (replica.digest_of(view, &|| !caller.is_closed()), permit).0);
         tokio::select! {
             biased;
             digest = digest => {
                 let digest = digest.map_err(|error| error.to_string())?;
-                digest.map(DigestReply::Digest).map_err(|cause| format!("its state cannot be read: {cause}"))
+                let StateDigest { content, order } = digest.map_err(|cause| format!("its state cannot be read: {cause}"))?;
+                Ok(match order {
+                    Some(order) if with_order => DigestReply::Ordered { content, order },
+                    _ => DigestReply::Digest(content),
+                })
             }
             reason = self.local.lifecycle().stopping() => Err(reason.to_string()),
         }
@@ -286,13 +313,19 @@ impl Verifier {
         if notice.confirms_replay {
             record.forget_replay_mismatch();
         }
-        drop(record);
+        match notice.order {
+            OrderVerdict::Differs(difference) => record.order_difference = Some(difference),
+            // All members may have left their own past together.
+            OrderVerdict::Agrees if record.has_disputed_order() => record.order_difference = None,
+            _ => {}
+        }
+        // `record` stays locked, so that two verdicts on this replica do not interleave.
         if notice.verdict == Verdict::Agrees {
             self.disputed_installs.lock().remove(&key);
         }
-        let mut divergences = self.local.state().divergences.lock();
-        match (notice.verdict, divergences.get(&key)) {
-            (Verdict::Differs(divergence), known) if known != Some(&divergence) => {
+        let divergences = &self.local.state().divergences;
+        match (notice.verdict, divergences.get(key)) {
+            (Verdict::Differs(divergence), known) if known.as_ref() != Some(&divergence) => {
                 tracing::error!("{divergence}");
                 divergences.insert(key, divergence);
             }
@@ -301,7 +334,7 @@ impl Verifier {
             // An equal state at an earlier index says nothing about a later difference.
             (Verdict::Agrees, Some(known)) if notice.compared.is_some_and(|(end, _)| end > known.index) => {
                 tracing::info!(group = known.group, "the state agrees with the majority again");
-                divergences.remove(&key);
+                divergences.remove(key);
             }
             _ => {}
         }
@@ -318,10 +351,12 @@ mod tests {
         for (query, json) in [
             (SummaryQuery.to_wire(), r#""summary""#),
             (ChecksumsQuery(vec![5]).to_wire(), r#"{"checksums":[5]}"#),
-            (DigestQuery { end: 5 }.to_wire(), r#"{"digest":{"end":5}}"#),
+            (DigestQuery { end: 5, with_order: true }.to_wire(), r#"{"digest":{"end":5,"with_order":true}}"#),
             (refill.to_wire(), r#"{"refill":{"group":null,"donors":[2]}}"#),
         ] {
             assert_eq!(serde_json::to_string(&query).unwrap(), json);
         }
+        let released = serde_json::from_str(r#"{"digest":{"end":5}}"#).unwrap();
+        assert!(matches!(released, AuditQuery::Digest(DigestQuery { end: 5, with_order: false })));
     }
 }

@@ -77,7 +77,7 @@ impl Verifier {
                 .await
                 .map_err(|cause| RefillError::Unfinished { node, cause })?;
         }
-        self.local.state().divergences.lock().remove(&key);
+        self.local.state().divergences.remove(key);
         self.store_divergences().await;
         tracing::warn!(group, file = %file.display(), "the state is refilled, and the former one is saved");
         Ok(file)
@@ -90,6 +90,7 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
         |node| evidence.summaries.get(&node).is_some_and(|it| it.replay_mismatch.is_some());
     match evidence.verdict(node) {
         Verdict::Differs(_) => {}
+        Verdict::Agrees if evidence.has_other_order(node) => {}
         Verdict::NotCompared { .. } if differs_from_past(node) => {}
         Verdict::Agrees if evidence.group.is_none() => {
             return Err(format!("it {}; for a group of a fleet, add --group", Verdict::Agrees));
@@ -97,7 +98,7 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
         verdict => return Err(format!("it {verdict}")),
     }
     // The replica of a fleet stops until the other voters have replaced it, so these must be a quorum without it.
-    if evidence.group.is_some() && !evidence.is_outvoted(node) {
+    if evidence.group.is_some() && !evidence.is_outvoted(node) && !evidence.has_other_order(node) {
         return Err(
             "no majority has outvoted it; start all members, or restore the group from a backup".to_owned()
         );
@@ -109,18 +110,21 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
             _ if !fits(&from) => Err(format!(
                 "node {from} must be another member that runs, with the same version of the state"
             )),
-            Verdict::Differs(found) if found.is_outvoted => {
-                Err(format!("node {from} is in the minority; if it is right, restore a backup that it takes"))
-            }
+            Verdict::Differs(found) if found.is_outvoted => Err(format!(
+                "node {from} is in the minority; if it is right, restore the file of `backup --force` from it"
+            )),
             _ if differs_from_past(from) => Err(format!(
                 "node {from} differs from its own past; choose another member, or stop it and remove its file `checksums`"
             )),
             _ => Ok(vec![from]),
         };
     }
-    let majority = Vec::from_iter(
-        evidence.summaries.keys().copied().filter(|other| evidence.has_state_of_majority(*other)),
-    );
+    let mut majority = Vec::from_iter(evidence.summaries.keys().copied());
+    majority.retain(|other| evidence.has_state_of_majority(*other));
+    // If a list is a hash table, no two members have the same order. That must not prevent the repair of another difference.
+    if evidence.has_other_order(node) {
+        majority.retain(|other| !evidence.has_other_order(*other));
+    }
     let donors = Vec::from_iter(majority.iter().copied().filter(fits));
     match evidence.group {
         _ if !donors.is_empty() => Ok(donors),

@@ -18,7 +18,7 @@ use quorate_host::Host;
 use tokio::time::{Instant, sleep};
 
 use super::compare::Comparison;
-use super::{ReplicaFilter, Verifier, from_replay};
+use super::{ReplicaFilter, Verifier, recorded_findings};
 use crate::api::verification::{DivergenceKind, Verdict};
 use crate::state::checks::audit::Audited;
 use crate::state::checks::divergences::MAIN;
@@ -52,24 +52,24 @@ impl Verifier {
             // An outvoted replica may get the leadership back, and must not keep it for long.
             let next_scan = Instant::now() + self.scan_pause(RESPONSES_INTERVAL);
             sleep(Host::default().paced(RESPONSES_INTERVAL)).await;
-            while Instant::now() < next_scan && self.local.state().divergences.lock().is_empty() {
+            while Instant::now() < next_scan && self.local.state().divergences.all().is_empty() {
                 sleep(RESPONSES_INTERVAL.min(next_scan - Instant::now())).await;
             }
             if let Some(groups) = self.groups.get() {
                 let keys = Vec::from_iter(
-                    self.local.state().divergences.lock().keys().copied().filter(|key| *key != MAIN),
+                    self.local.state().divergences.all().into_keys().filter(|key| *key != MAIN),
                 );
                 for key in keys {
                     if !groups.sideline(key).await {
-                        self.local.state().divergences.lock().remove(&key);
+                        self.local.state().divergences.remove(key);
                     }
                 }
-                let mismatch = |state: &dyn Audited| state.audit().record().replay_mismatch;
-                let replicas = groups.replicas(Box::new(move |_, state| mismatch(state).is_some())).await;
-                let found = replicas
-                    .iter()
-                    .filter_map(|it| Some(from_replay(self.local.id(), it.group, mismatch(&*it.state)?)));
-                *self.replay_mismatches() = found.collect();
+                let id = self.local.id();
+                let has_findings =
+                    move |_, state: &dyn Audited| !recorded_findings(id, None, state).is_empty();
+                let replicas = groups.replicas(Box::new(has_findings)).await;
+                let found = replicas.iter().flat_map(|it| recorded_findings(id, it.group, &*it.state));
+                *self.group_findings.lock() = found.collect();
             }
             self.store_divergences().await;
         }
@@ -97,11 +97,13 @@ impl Verifier {
         let (host, started, main) =
             (Host::default(), self.peers.listening_since(), self.local.state().clone());
         let is_due = move |key, state: &dyn Audited| {
-            let differs = main.divergences.lock().contains_key(&key);
+            let differs = main.divergences.get(key).is_some();
             let record = state.audit().record();
             let has_changed = record.changed > record.state_compared;
             let wait = match record.verified_at {
-                _ if differs || record.replay_mismatch.is_some() => Duration::ZERO,
+                _ if differs || record.replay_mismatch.is_some() || record.has_disputed_order() => {
+                    Duration::ZERO
+                }
                 _ if key != MAIN && !has_changed => return false,
                 None if has_changed && !state.is_on_disk() => Duration::ZERO,
                 None => FIRST_WAIT,

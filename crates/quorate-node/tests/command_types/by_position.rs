@@ -60,7 +60,7 @@ impl<C: Data, const JSON: bool> StateMachine for Silent<C, JSON> {
     fn apply(&mut self, _: u64, _: C) {}
 }
 
-/// A bank whose snapshots have no header, as those of 0.1.3. An application's own call of `write_snapshot` still writes these.
+/// A bank whose snapshots have no header, and are stored by position, as those of 0.1.3.
 struct Headless(Bank);
 
 impl StateMachine for Headless {
@@ -83,7 +83,8 @@ impl Snapshot for Headless {
     }
 
     fn write_snapshot(frozen: Bank, out: &mut dyn io::Write) -> io::Result<()> {
-        Bank::write_snapshot(frozen, out)
+        out.write_all(&[1])?;
+        out.write_all(&postcard::to_stdvec(&frozen).map_err(io::Error::other)?)
     }
 
     fn read_snapshot(&self, input: &mut dyn io::Read) -> io::Result<Self> {
@@ -348,20 +349,8 @@ async fn the_replay_of_a_fleet_checks_released_positions() {
 
 #[tokio::test(crate = "world")]
 async fn a_request_id_with_other_bytes_is_refused_and_a_retry_is_not() {
-    types! { #[serde(from = "Listed", into = "Listed")] struct Tags(HashSet<u8>); struct Listed(Vec<u8>); }
-    types! { struct Pay(Vec<u8>, HashSet<u8>, HashMap<u8, u8>, Tags); }
-    impl From<Listed> for Tags {
-        fn from(list: Listed) -> Self {
-            Self(list.0.into_iter().collect())
-        }
-    }
-    impl From<Tags> for Listed {
-        fn from(tags: Tags) -> Self {
-            Self(tags.0.into_iter().collect())
-        }
-    }
-    let pay =
-        |text: &str| Pay(text.into(), (0..50).collect(), (0..50).zip(0..).collect(), Tags((0..50).collect()));
+    types! { struct Pay(Vec<u8>, HashSet<u8>, HashMap<u8, u8>); }
+    let pay = |text: &str| Pay(text.into(), (0..50).collect(), (0..50).zip(0..).collect());
     let place = Place::new();
     let node = place.builder(1).bootstrap().start(Count::<Pay>::new()).await.unwrap();
     let id = Some(quorate_node::sessions::RequestId { client: 1, session: 0, number: 1, after: 1 });

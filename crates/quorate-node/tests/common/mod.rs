@@ -225,3 +225,11 @@ pub fn text_of(file: &Path) -> String {
 pub async fn refused(builder: Builder) -> StartError {
     within(builder.start(Words::default())).await.expect_err("it must not start")
 }
+
+/// The only backup that a move from memory to disk has left in a data directory.
+pub fn backup_before_conversion(dir: &Path) -> PathBuf {
+    let mut files = quorate_host::fs::list(dir).unwrap();
+    files.retain(|file| file.name().starts_with("before-conversion-"));
+    assert_eq!(files.len(), 1);
+    files.remove(0).path
+}

@@ -285,7 +285,9 @@ async fn a_disputed_state_on_disk_is_saved_before_a_snapshot_replaces_it() {
         book::add(&one, ["w".repeat(500_000)]).await;
         World::pass(Duration::from_millis(200)).await;
     }
-    assert!(book::words(&start(3).await).await.contains("apple"));
+    let three = start(3).await;
+    crate::common::until(|| three.is_serving()).await;
+    assert!(book::words(&three).await.contains("apple"));
     let [saved] = saved_in(place.dir(3)).try_into().unwrap();
     assert_eq!(read_backup(saved, crate::common::Words::default()).unwrap().0.0, disputed);
 }

@@ -35,20 +35,8 @@ fn after_an_outvoted_leader(options: fn(NodeId, Builder) -> Builder) -> TestClus
 }
 
 #[test]
-fn the_snapshot_of_an_outvoted_member_makes_no_majority() {
-    let mut cluster = after_an_outvoted_leader(|_, builder| builder.snapshot_keep(0));
-    assert_eq!(cluster.read_stale(3, |it| it.memory.get()), 4);
-    assert_eq!(outvoted(&verify(&mut cluster, 1)), [2]);
-    for id in [2, 3] {
-        cluster.run(1, async move |node| node.refill(id, Some(1)).await).unwrap();
-    }
-    assert!(verify(&mut cluster, 1).all_agree());
-}
-
-#[test]
 fn a_member_that_has_stopped_serving_sends_no_snapshot() {
-    let mut cluster =
-        after_an_outvoted_leader(|_, builder| builder.snapshot_keep(0).stop_serving_if_diverged());
+    let mut cluster = after_an_outvoted_leader(|_, builder| builder.snapshot_keep(0));
     assert_eq!(cluster.run(3, async |node| node.read(|it| it.memory.get()).await), Ok(0));
 }
 
@@ -71,18 +59,20 @@ fn beside_a_log_only_member_a_restart_or_a_refill_ends_the_alarm() {
 }
 
 #[test]
-fn without_comparisons_a_stored_alarm_ends() {
+fn without_scheduled_comparisons_a_member_stays_outvoted_until_its_refill() {
     let mut cluster = with_second_flipped(|_, builder| builder);
     assert_eq!(outvoted(&verify(&mut cluster, 1)), [2]);
     let mut cluster = cluster.deploy(program::<0>(|_, builder| builder.verify_every(None)));
     cluster.restart(2);
+    assert!(!cluster.run(2, async |node| node.is_serving()));
+    cluster.run(1, async |node| node.refill(2, None).await).unwrap();
     assert_eq!(alarm(&mut cluster, 2), "");
 }
 
 #[test]
 fn a_changed_apply_can_halt_a_rolling_upgrade() {
     let (cluster, _) = cluster_after(1, [Order::Pay(10)]);
-    let mut cluster = cluster.deploy(program::<1>(|_, builder| builder.stop_serving_if_diverged()));
+    let mut cluster = cluster.deploy(program::<1>(|_, builder| builder));
     cluster.shutdown(1);
     cluster.restart(1);
     assert_eq!(cluster.run(1, async |node| node.ready(MINUTE).await), Err(NotReady::Diverged));

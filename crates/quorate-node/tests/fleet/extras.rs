@@ -263,6 +263,25 @@ async fn an_import_can_be_repeated_after_a_crash_but_only_with_its_backup() {
 }
 
 #[tokio::test(crate = "world")]
+async fn an_import_keeps_the_idempotency_keys_in_each_group() {
+    let place = Place::new();
+    let single = place.builder(4).bootstrap().start(Timers::default()).await.unwrap();
+    let first = single.propose_with_key(key("order"), DAY).await.unwrap();
+    single.backup_to(place.path("backup")).await.unwrap();
+    let divide = |count| move |all: Timers| (0..count).map(move |id| (id, Placement::copies(1), all.clone()));
+
+    let mut limits = Limits::default();
+    limits.key_bytes = 1000;
+    let one = Fleet::start_with(place.builder(1).bootstrap(), limits, |_| Timers::default()).await.unwrap();
+    fails!(one.import(place.path("backup"), Timers::default(), divide(3)), error if error.to_string().contains("`Limits::key_bytes`"));
+    one.import(place.path("backup"), Timers::default(), divide(2)).await.unwrap();
+    for group in [0, 1].map(|id| one.group(id)) {
+        assert_eq!(group.propose_with_key(key("order"), DAY).await, Ok(first));
+        assert_eq!(group.read(|timers| timers.due.len()).await, Ok(1));
+    }
+}
+
+#[tokio::test(crate = "world")]
 async fn a_member_that_never_started_stops_no_timer() {
     let place = Place::new();
     let one = start(&place, 1).await;

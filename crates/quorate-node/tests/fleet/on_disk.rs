@@ -363,6 +363,10 @@ async fn a_directory_moves_from_memory_to_disk_but_not_back() {
         one.shutdown().await;
         fails!(in_memory(), error if error.to_string().contains("start_on_disk"));
     }
+
+    let old = Fleet::start(nodes.place.builder(2).bootstrap(), |_| Map::default()).await.unwrap();
+    old.restore(crate::common::backup_before_conversion(&nodes.place.dir(1))).await.unwrap();
+    assert_eq!(old.group(1).read(|map| map.values["text"].clone()).await.unwrap(), "a");
 }
 
 #[tokio::test(crate = "world")]

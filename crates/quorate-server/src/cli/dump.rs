@@ -116,7 +116,7 @@ pub(crate) async fn dump(global: &ServerGlobal, args: DumpArgs) -> Result<(), Fa
     // An error of the output also ends the reading.
     printed?;
     read?;
-    if expiring > 0 && !global.json {
+    if expiring > 0 {
         output::note(&format!("keys that expire are left out: {expiring}; `quorate backup` keeps them"));
     }
     to.map_or(Ok(()), OutputFile::finish)

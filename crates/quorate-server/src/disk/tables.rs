@@ -369,6 +369,10 @@ mod tests {
     use crate::tokens::TokenId;
 
     /// If this fails, raise [`FORMAT`], and read both.
+    fn at(now: Time) -> crate::leases::LeaseClock {
+        crate::leases::LeaseClock { now, has_margin: false }
+    }
+
     #[test]
     fn rows_are_stored_as_before() {
         let summary = StateSummary { keys: 2, bytes: 3, revision: 258, ..StateSummary::default() };
@@ -382,8 +386,8 @@ mod tests {
         assert_eq!([LEASES, NUMBERS, TOKENS], [b"l", b"s", b"t"]);
         let mut summary = summary;
         let (before, now) = (summary.leases.clone(), Default::default());
-        summary.leases.grant(1, 2, "a", Some(TokenId(7)), now).unwrap();
-        summary.leases.attach("ab", Expiry::Lease(1), None, now).unwrap();
+        summary.leases.grant(1, 2, "a", Some(TokenId(7)), at(now)).unwrap();
+        summary.leases.attach("ab", Expiry::Lease(1), None, at(now)).unwrap();
         assert_eq!(summary.numbers()[0], 3, "an older version would make the keys permanent");
         let rows: [(&[u8], &[u8]); 2] = [
             (
@@ -399,9 +403,9 @@ mod tests {
     #[test]
     fn a_change_of_one_lease_writes_one_row() {
         let (mut before, now) = (Leases::default(), Time::default());
-        (0..5000).for_each(|id| before.grant(id, 9, "", None, now).unwrap());
+        (0..5000).for_each(|id| before.grant(id, 9, "", None, at(now)).unwrap());
         let mut after = before.clone();
-        after.renew(77, Time::from_millis(1)).unwrap();
+        after.renew(77, at(Time::from_millis(1))).unwrap();
         after.revoke(4000);
         let rows: Vec<_> = lease_rows(&before, &after).map(|(_, value)| value.is_some()).collect();
         assert_eq!(rows, [true, false]);
@@ -410,8 +414,8 @@ mod tests {
     #[test]
     fn the_one_row_of_version_2_is_replaced_by_the_next_transaction() {
         let (dir, mut leases) = (tempfile::tempdir().unwrap(), Leases::default());
-        leases.grant(1, 2, "", None, Time::default()).unwrap();
-        leases.attach("a", Expiry::Lease(1), None, Time::default()).unwrap();
+        leases.grant(1, 2, "", None, at(Time::default())).unwrap();
+        leases.attach("a", Expiry::Lease(1), None, at(Time::default())).unwrap();
         let mut row = Vec::new();
         lease_format::write_all(&mut row, &leases, Owners::Without).unwrap();
         let rows = [(LEASES, row), (NUMBERS, [2, 0, 0, 0].map(u64::to_le_bytes).concat())];

@@ -13,7 +13,7 @@ use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
 use super::conditions::{Conditions, ReadVerdict, entity_tag};
 use super::error::{ApiError, unreceived};
-use super::leases::{expiry, remaining_ms, token_of};
+use super::leases::{expiry, token_of};
 use super::query::{Params, key};
 use super::transaction::rejected;
 use crate::access::AccessError;
@@ -21,6 +21,7 @@ use crate::api::{
     Blob, CasRequest, Deleted, KeyInfo, KeyInfoPage, LEASE_HEADER, Pair, RANGE_BYTES_MAX, RANGE_LIMIT_MAX,
     REMAINING_HEADER, REVISION_HEADER, Write, Written,
 };
+use crate::leases::remaining_ms;
 use crate::machine::{
     Command, Expect, Range, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
 };

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use axum::Json;
 use axum::http::Uri;
+use quorate_node::Node;
 use quorate_node::monitoring::Role;
-use quorate_node::{Node, Time};
 use quorate_service::extension::http::{self as service, JsonBody};
 
 use super::app::{KvCaller, Requested};
@@ -15,6 +15,7 @@ use super::query::Params;
 use super::transaction::{refusal, rejected};
 use crate::access::{AccessError, TokenId};
 use crate::api::{Done, RANGE_BYTES_MAX, RANGE_LIMIT_MAX};
+use crate::leases::remaining_ms;
 use crate::machine::{
     Command, EXPIRING_BYTES_MAX, EXPIRING_MAX, Expiry, Readable, Rejection, Response as Applied, check_key,
 };
@@ -148,11 +149,6 @@ pub(super) fn token_of(params: &mut Params) -> Result<Option<TokenId>, ApiError>
     let invalid =
         |text| ApiError::invalid(format!("token is {text:?}: give an id as `quorate lease usage` shows it"));
     params.take("token").map(|text| text.parse().map_err(|_| invalid(text))).transpose()
-}
-
-/// The time until a lease or a key ends, in milliseconds.
-pub(super) fn remaining_ms(now: Option<Time>, end: Time) -> u64 {
-    end.as_millis().saturating_sub(now.unwrap_or_default().as_millis())
 }
 
 /// The expiry that a write asks for.

@@ -32,7 +32,9 @@ async fn a_flipped_bit_is_found_and_refilled() {
     third.ok(&["snapshot"]).await;
     third.kill().await;
     flip_bit(&third.data);
-    third.flags.extend(["--stop-serving-if-diverged", "--verify-every", "never"].map(str::to_owned));
+    let removed = quorate(&["serve", "--stop-serving-if-diverged"]).await;
+    assert!(String::from_utf8_lossy(&removed.stderr).contains("now always stops serving"), "{removed:?}");
+    third.flags.extend(["--verify-every", "never"].map(str::to_owned));
     third.start();
     third.caught_up().await;
     assert_eq!(fetch(third, "/v1/kv/fruit").await, (200, "cpple".to_owned()));
@@ -70,6 +72,12 @@ async fn a_flipped_bit_is_found_and_refilled() {
         }
     })
     .await;
+
+    let forced = third.data.with_extension("forced");
+    let forced = forced.to_str().unwrap();
+    assert_eq!(fetch(third, "/v1/admin/forced-backup").await.0, 401);
+    third.ok(&["backup", "--force", "--to", forced, "--token-file", token]).await;
+    assert!(String::from_utf8_lossy(&quorate(&["dump", "--from", forced]).await.stdout).contains("cpple"));
 
     let refilled = third.ok(&["member", "refill", "3", "--json", "--token-file", token]).await;
     let refilled: quorate_node::divergence::Refilled = serde_json::from_str(&refilled).unwrap();

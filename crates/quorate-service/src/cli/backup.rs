@@ -21,6 +21,8 @@ use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, admin, output, place};
 use crate::config::StatePlace;
 
+const FORCED_ROUTE: &str = "/v1/admin/forced-backup";
+
 /// Timeout for the snapshot of a large state.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for the alarms of the server that has sent a backup.
@@ -34,6 +36,9 @@ pub struct BackupArgs {
     /// If groups cannot be read, save the others as FILE.partial, name the missing ones, and exit with 1
     #[arg(long, hide = true)]
     partial: bool,
+    /// Save the state of the one member in --server, although the majority has outvoted it; in a fleet, only its outvoted groups
+    #[arg(long = "force", conflicts_with = "partial")]
+    is_forced: bool,
 }
 
 #[derive(Debug, Args)]
@@ -59,9 +64,17 @@ pub(crate) async fn backup(
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| unwritable(&args.to, &error);
     let is_partial = args.partial && application.has_groups();
+    if args.is_forced && global.server.len() != 1 {
+        let message = "--force saves the state of one member: give only that member with --server";
+        return Err(Failure::new(Exit::Usage, "backup", message));
+    }
     // Returns the file that was written, and what it lacks.
     let take = async |path: PathBuf| {
         await_quorum(global).await?;
+        if args.is_forced {
+            let info = download_from(global, FORCED_ROUTE, &path, BackupFile::finish).await?;
+            return Ok((path, info, None));
+        }
         if !is_partial {
             let info =
                 download_from(global, "/v1/backup", &path, BackupFile::finish).await.map_err(|error| {
@@ -111,6 +124,9 @@ pub(crate) async fn backup(
     } else {
         let (index, bytes) = (info.index, output::thousands(info.bytes));
         match application.has_groups() {
+            true if args.is_forced => {
+                format!("{name} holds the outvoted groups of that member ({bytes} bytes)")
+            }
             true => format!("{name} holds all groups, each consistent by itself ({bytes} bytes)"),
             false => format!("{name} holds everything up to index {index} ({bytes} bytes)"),
         }
@@ -137,7 +153,13 @@ pub(super) async fn download_from<T>(
     to: &Path,
     finish: fn(BackupFile) -> Result<T, BackupError>,
 ) -> Result<T, Failure> {
-    let client = global.client(TIMEOUT);
+    let mut client = global.client(TIMEOUT);
+    // Any other backup may come from any member.
+    if route == FORCED_ROUTE
+        && let Some(server) = global.server.first()
+    {
+        client = client.pinned(server);
+    }
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {
         let mut file = BackupFile::create(to)?;
@@ -157,10 +179,8 @@ pub(super) async fn download_from<T>(
                     line.step("verifying the backup");
                     let finished = finish(file)?;
                     drop(line);
-                    // It is not refused: the member that differs may have the last good state.
-                    if !global.json
-                        && let Ok(Ok(status)) =
-                            tokio::time::timeout(STATUS_TIMEOUT, client.status(false)).await
+                    // Unless the member is outvoted, it may have the last good state.
+                    if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, client.status(false)).await
                         && let Some(alarm) =
                             status.node.alarms.iter().find(|alarm| alarm.kind == AlarmKind::Diverged)
                     {

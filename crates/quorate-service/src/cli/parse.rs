@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand as _};
 use quorate_node::secret::{HIDDEN, may_be_secret};
 use quorate_node::show;
 
 use crate::cli::{help, output};
+use crate::config::upgrade_step;
 
 /// Parses the arguments of this process. Ends the process after an error, the help, or a script for completions.
 pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
@@ -43,6 +44,12 @@ pub(super) fn matches(command: &Command, arguments: &[OsString]) -> Result<ArgMa
     command.clone().try_get_matches_from(arguments).map_err(|_| {
         let mut command = help::grouped(command.clone());
         let error = command.try_get_matches_from_mut(arguments.iter().map(without_secret)).err();
+        if let Some(ContextValue::String(argument)) = error.as_ref().and_then(|error| error.get(ContextKind::InvalidArg))
+            && let Some(step) = argument.strip_prefix("--").and_then(upgrade_step)
+            && arguments.iter().any(|argument| argument == "serve")
+        {
+            return command.error(ErrorKind::UnknownArgument, format!("there is no option {argument} any more: {step}"));
+        }
         error.unwrap_or_else(|| {
             let message = "an argument is not accepted, and is not shown because it looks like a secret: give the name of the \
                            file that holds a key or a token, and put -- before a value that begins with a hyphen";

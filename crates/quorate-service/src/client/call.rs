@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::ClientError;
 use super::http::{HttpResponse, NoResponse};
 use crate::api::{ErrorBody, Outcome, REQUEST_HEADER, TIMEOUT_HEADER};
-use crate::command_body::{JSON, NAMED};
+use crate::value_body::{JSON, NAMED, ValueBody};
 
 /// Maximum margin between the timeouts of server and client. The server gives up a tenth of the time earlier, so that
 /// its error response still arrives.
@@ -46,7 +46,7 @@ pub struct Call<'a> {
 /// One attempt to send a request.
 #[non_exhaustive]
 pub struct Attempt {
-    /// The request id, if the request is a [`CallKind::Write`].
+    /// The request id, if the request is a [`CallKind::Write`] without an idempotency key.
     pub id: Option<RequestId>,
     /// The server, as `host:port`.
     pub server: String,
@@ -60,7 +60,7 @@ pub struct Attempt {
 pub enum CallKind {
     /// Changes nothing; may be sent again.
     Read,
-    /// Changes data. It has an id, so it may be sent again.
+    /// Changes data. It has an id or an idempotency key, so it may be sent again.
     Write,
     /// Changes the cluster; idempotent, so it may be sent again.
     Change,
@@ -95,6 +95,11 @@ impl<'a> Call<'a> {
     #[inline]
     pub fn with_body(self, body: Option<(Bytes, &'static str)>) -> Self {
         Self { body, ..self }
+    }
+
+    pub(super) fn with_value(self, value: ValueBody) -> Self {
+        let kind = value.content_type();
+        self.with_body(Some((value.bytes, kind)))
     }
 
     /// A request with a body in JSON.

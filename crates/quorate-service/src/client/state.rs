@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hyper::Method;
 use quorate_codec::json::Source;
-use quorate_codec::one_way::UnknownFields;
 use quorate_node::StateMachine;
 use quorate_node::fleet::GroupId;
 use serde::Serialize;
@@ -15,8 +14,7 @@ use super::call::invalid;
 use super::http::HttpResponse;
 use super::{ATTEMPT_MAX, Call, CallKind, Client, ClientError};
 use crate::api::{FOREIGN_REQUEST, FeedPage, GENERATION_HEADER, INDEX_HEADER};
-use crate::command_body::{self, NAMED};
-use crate::read_body::ReadBody;
+use crate::value_body::{NAMED, ValueBody};
 
 const NO_GENERATION: &str =
     "the generation of this index is unknown: keep the client of `query_at`, or use `in_generation`";
@@ -48,10 +46,10 @@ impl<S: StateMachine> Client<S> {
         Some(self.group.as_ref()?.generation.load(Ordering::Relaxed)).filter(|generation| *generation > 0)
     }
 
-    /// Returns a client that refuses an answer or an event if its type ignores a field that is not empty, as [`propose`](Self::propose)
-    /// does for a response. By default, the type of an answer may choose some of the fields.
-    pub fn with_whole_answers(&self) -> Self {
-        Self { unknown_fields: UnknownFields::IfEmpty, ..self.clone() }
+    /// Returns a client that does not check whether its types hold an answer or an event whole. Such a type may choose some of the
+    /// fields. But it also ignores a field that a later release of the application adds, and rounds a number that it cannot hold.
+    pub fn with_lossy_answers(&self) -> Self {
+        Self { has_lossy_answers: true, ..self.clone() }
     }
 
     /// Proposes a command, and returns its response. The command is applied once, however often it has to be sent.
@@ -65,10 +63,13 @@ impl<S: StateMachine> Client<S> {
     /// may still be.
     pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let path = self.path("command");
-        let body = command_body::encode(command)
+        let body = ValueBody::of_command(command)
             .map_err(|cause| invalid(format!("the command cannot be sent: {cause}")))?;
-        let call = self.addressed(Call::new(Method::POST, &path, CallKind::Write).with_body(Some(body)));
-        let Some(group) = call.group else { return self.send_command(&call).await };
+        let call = self.addressed(Call::new(Method::POST, &path, CallKind::Write).with_value(body));
+        // Only a request id in a group needs the steps below.
+        let Some(group) = call.group.filter(|_| self.key.is_none()) else {
+            return self.send_command(&call).await;
+        };
         let deadline = self.deadline();
         match self.propose_in(group, &call, deadline).await {
             // The sessions are those of an earlier group with this id. A refusal means that no copy was applied.
@@ -102,21 +103,23 @@ impl<S: StateMachine> Client<S> {
 
     async fn send_command(&self, call: &Call<'_>) -> Result<S::Response, ClientError> {
         let read = |_: &str, response: HttpResponse| {
-            let is_named = response.header("content-type") == Some(NAMED);
-            command_body::decode(&response.content(), is_named, Source::Stored)
-                .map_err(|error| error.to_string())
+            body_of(&response).decode(Source::Answer).map_err(|error| error.to_string())
         };
         self.send(call, read).await
     }
 
     /// Sends a [query](crate::Service::query). The answer includes every command that was acknowledged before.
     ///
-    /// A member refuses the query if it would ignore a field that is not `None`. See also [`with_whole_answers`](Self::with_whole_answers).
+    /// A member refuses the query if it would ignore a field that is not `None`. The client refuses the answer if `A` would ignore a
+    /// field that is not empty, or round a number. To choose some of the fields, use [`with_lossy_answers`](Self::with_lossy_answers).
     ///
     /// # Errors
     ///
     /// [`ClientError`], but never [`ClientError::OutcomeUnknown`].
-    pub async fn query<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
+    pub async fn query<A: Serialize + DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + DeserializeOwned + 'static),
+    ) -> Result<A, ClientError> {
         self.fetch(&self.query_call(&self.path("query"), query)?).await
     }
 
@@ -125,7 +128,10 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     ///
     /// As [`query`](Self::query).
-    pub async fn query_stale<A: DeserializeOwned>(&self, query: &impl Serialize) -> Result<A, ClientError> {
+    pub async fn query_stale<A: Serialize + DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + DeserializeOwned + 'static),
+    ) -> Result<A, ClientError> {
         self.fetch(&self.query_call(&self.path("query"), query)?.with_query(vec![("stale", "true")])).await
     }
 
@@ -135,9 +141,9 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     ///
     /// As [`query`](Self::query).
-    pub async fn query_at<A: DeserializeOwned>(
+    pub async fn query_at<A: Serialize + DeserializeOwned>(
         &self,
-        query: &impl Serialize,
+        query: &(impl Serialize + DeserializeOwned + 'static),
     ) -> Result<(A, u64), ClientError> {
         self.send(&self.query_call(&self.path("query"), query)?, |_, response| {
             let index = response.header(INDEX_HEADER).and_then(|index| index.parse().ok());
@@ -155,7 +161,10 @@ impl<S: StateMachine> Client<S> {
     ///
     /// [`ClientError::Refused`] with the code `dropped` if no known member has the next events: begin again with
     /// [`query_at`](Self::query_at). Else as [`query`](Self::query).
-    pub async fn events<E: DeserializeOwned>(&self, after: &mut u64) -> Result<Vec<(u64, E)>, ClientError> {
+    pub async fn events<E: Serialize + DeserializeOwned>(
+        &self,
+        after: &mut u64,
+    ) -> Result<Vec<(u64, E)>, ClientError> {
         loop {
             let page: FeedPage<E> = self.feed_page(*after).await?;
             *after = page.after;
@@ -165,7 +174,10 @@ impl<S: StateMachine> Client<S> {
         }
     }
 
-    async fn feed_page<E: DeserializeOwned>(&self, after: u64) -> Result<FeedPage<E>, ClientError> {
+    async fn feed_page<E: Serialize + DeserializeOwned>(
+        &self,
+        after: u64,
+    ) -> Result<FeedPage<E>, ClientError> {
         let (path, after) = (self.path("feed"), after.to_string());
         let generation = self.generation().map(|generation| generation.to_string());
         let query =
@@ -190,30 +202,35 @@ impl<S: StateMachine> Client<S> {
         Call { group: self.group.as_ref().map(|group| group.id), ..call }
     }
 
-    fn query_call<'a>(&self, path: &'a str, query: &impl Serialize) -> Result<Call<'a>, ClientError> {
-        let body =
-            ReadBody::encode(query).map_err(|cause| invalid(format!("the query cannot be sent: {cause}")))?;
-        let kind = body.content_type();
-        let call = Call::new(Method::POST, path, CallKind::Read).with_body(Some((body.bytes, kind)));
+    fn query_call<'a>(
+        &self,
+        path: &'a str,
+        query: &(impl Serialize + DeserializeOwned + 'static),
+    ) -> Result<Call<'a>, ClientError> {
+        let body = ValueBody::of_read(query)
+            .map_err(|cause| invalid(format!("the query cannot be sent: {cause}")))?;
+        let call = Call::new(Method::POST, path, CallKind::Read).with_value(body);
         Ok(self.addressed(Call { accepts_named: true, ..call }))
     }
 
-    async fn fetch<A: DeserializeOwned>(&self, call: &Call<'_>) -> Result<A, ClientError> {
+    async fn fetch<A: Serialize + DeserializeOwned>(&self, call: &Call<'_>) -> Result<A, ClientError> {
         self.send(call, |_, response| self.decode_answer(&response)).await?
     }
 
     /// A loss is final. After the outer error, the request goes on at another server.
-    fn decode_answer<A: DeserializeOwned>(
+    fn decode_answer<A: Serialize + DeserializeOwned>(
         &self,
         response: &HttpResponse,
     ) -> Result<Result<A, ClientError>, String> {
-        let is_named = response.header("content-type") == Some(NAMED);
-        match ReadBody::received(response.content(), is_named).decode_answer(self.unknown_fields) {
+        let body = body_of(response);
+        let decoded = if self.has_lossy_answers { body.decode_lossy() } else { body.decode(Source::Answer) };
+        match decoded {
             Ok(answer) => Ok(Ok(answer)),
             Err(error) if error.lost().is_empty() => Err(error.to_string()),
-            Err(error) => {
-                Ok(Err(invalid(format!("this client cannot read the answer: {error}; upgrade the client"))))
-            }
+            Err(error) => Ok(Err(invalid(format!(
+                "this client cannot read the answer: {error}; upgrade the client, or use \
+`with_lossy_answers` to ignore that part"
+            )))),
         }
     }
 
@@ -250,6 +267,10 @@ impl<S> Client<S> {
         }
         Err(ClientError::Refused(dropped))
     }
+}
+
+fn body_of(response: &HttpResponse) -> ValueBody {
+    ValueBody { bytes: response.content(), is_named: response.header("content-type") == Some(NAMED) }
 }
 
 impl Clone for ChosenGroup {

@@ -1,5 +1,8 @@
 //! The header `Idempotency-Key` (draft-ietf-httpapi-idempotency-key-header).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
@@ -26,6 +29,9 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let Some(value) = parts.headers.get(&HEADER) else { return Ok(Self(None)) };
+        if let Some(IsKeyTaken(is_taken)) = parts.extensions.get() {
+            is_taken.store(true, Ordering::Relaxed);
+        }
         if parts.headers.contains_key(REQUEST_HEADER) {
             return Ok(Self(None));
         }
@@ -42,11 +48,20 @@ impl<S: Sync> FromRequestParts<S> for Keyed {
     }
 }
 
-/// For routes that take no key: tells a client that has sent one.
-pub(super) async fn report_ignored(request: Request, next: Next) -> Response {
-    let has_key = request.headers().contains_key(&HEADER);
+/// Set once a handler has extracted the key of its request.
+#[derive(Clone, Default)]
+struct IsKeyTaken(Arc<AtomicBool>);
+
+/// Tells a client that has sent a key if its route has not extracted it.
+pub(crate) async fn report_ignored(mut request: Request, next: Next) -> Response {
+    if !request.headers().contains_key(&HEADER) {
+        return next.run(request).await;
+    }
+    let is_taken = IsKeyTaken::default();
+    request.extensions_mut().insert(is_taken.clone());
+
     let mut response = next.run(request).await;
-    if has_key {
+    if !is_taken.0.load(Ordering::Relaxed) {
         response.headers_mut().insert("quorate-idempotency", HeaderValue::from_static("ignored"));
     }
     response

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::{HeaderValue, StatusCode, header};
@@ -19,7 +19,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_host::{Duplex, Listener};
 use quorate_node::tls::ServerTls;
 use tokio::io::{
-    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, ReadBuf,
+    AsyncBufRead as _, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+    BufReader, ReadBuf,
 };
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -234,7 +235,7 @@ async fn converse(
         // Health checks need the few places beyond the limit.
         let rest_max = if is_served { REST_MAX } else { REFUSAL_IDLE_MAX };
         tokio::select! {
-            _ = timeout(rest_max, drop_rest(&mut *stream.stream)) => {}
+            _ = timeout(rest_max, drop_rest(&mut **stream.stream.get_mut())) => {}
             () = closed(closing) => {}
         }
     }
@@ -270,6 +271,8 @@ async fn answer(
         // This timeout also applies between requests.
         .header_read_timeout(if is_served { limits.idle_max } else { REFUSAL_IDLE_MAX })
         .keep_alive(is_served)
+        // A client may close its sending side after a request (RFC 9112, section 9.6), as `nc -N` does.
+        .half_close(true)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), answer);
     let mut connection = pin!(connection);
@@ -308,7 +311,8 @@ async fn drop_rest(stream: &mut dyn Duplex) -> io::Result<()> {
 
 /// An accepted connection, which fails if its client reads too slowly, or does not complete the head of a request.
 struct ClientConnection {
-    stream: Box<dyn Duplex>,
+    /// Buffers one byte, to look for the end of the input. Other reads bypass so small a buffer.
+    stream: BufReader<Box<dyn Duplex>>,
     client: IpAddr,
     first: bool,
     /// Whether a request got an error before it reached hyper.
@@ -340,7 +344,7 @@ impl ClientConnection {
     ) -> Self {
         let (turn, head_size) = Default::default();
         Self {
-            stream,
+            stream: BufReader::with_capacity(1, stream),
             client,
             first: true,
             is_refused: false,
@@ -350,6 +354,27 @@ impl ClientConnection {
             head_size,
             url_advice,
             pace,
+        }
+    }
+
+    /// Fails if the client has closed its sending side, and then got no output for too long.
+    ///
+    /// Such a client may wait for its response, or be gone. Only output tells which, because the system of a client that is gone resets
+    /// the connection. hyper does not read while a response is due, so a stream without events would keep that connection forever.
+    fn check_departure(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.turn.load(Ordering::Relaxed) == 0 || !self.stream.buffer().is_empty() {
+            return Ok(());
+        }
+        match Pin::new(&mut self.stream).poll_fill_buf(context) {
+            Poll::Pending => Ok(()),
+            Poll::Ready(Ok([_, ..])) => {
+                // hyper may be waiting for this byte.
+                context.waker().wake_by_ref();
+                Ok(())
+            }
+            // TLS reports an end without a closing message as an error.
+            Poll::Ready(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+            Poll::Ready(_) => self.pace.input_ended(context),
         }
     }
 
@@ -377,7 +402,12 @@ impl AsyncRead for ClientConnection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let result = Pin::new(&mut self.stream).poll_read(context, buf);
+        let has_buffered_byte = !self.stream.buffer().is_empty();
+        let mut result = Pin::new(&mut self.stream).poll_read(context, buf);
+        // If this byte came alone, the next flush would buffer the next one, and a whole upload would arrive byte by byte.
+        if has_buffered_byte && let Poll::Ready(rest) = Pin::new(&mut self.stream).poll_read(context, buf) {
+            result = Poll::Ready(rest);
+        }
         let (read, mut refusal) = (buf.filled().get(before..).unwrap_or_default(), None);
         if self.first && result.is_ready() {
             self.first = false;
@@ -433,7 +463,9 @@ impl AsyncWrite for ClientConnection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        // hyper flushes whenever it is polled, also without output.
+        Poll::Ready(self.check_departure(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -671,6 +703,61 @@ mod tests {
         plain.read_to_end(&mut answer).await.unwrap();
         let answer = String::from_utf8(answer).unwrap();
         assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("needs_https"), "{answer}");
+    }
+
+    /// Sends a request, closes the sending side, and returns all that arrives until the connection ends.
+    async fn half_closed(path: &str, memory: Arc<Memory>) -> String {
+        let slow = async || {
+            sleep(Duration::from_secs(20)).await;
+            "done"
+        };
+        let router =
+            Router::new().route("/slow", axum::routing::get(slow)).fallback(std::future::pending::<()>);
+        let routes = Arc::new(Routes { starting: router, ..Routes::new(&Profile::PLAIN) });
+        let (stream, mut client) = tokio::io::duplex(1024);
+        let connection = ClientConnection::new(
+            Box::new(stream),
+            [127, 0, 0, 1].into(),
+            &NO_TIMEOUTS,
+            ClientPace::new(memory),
+            "",
+        );
+        let (_closing, closed) = watch::channel(false);
+
+        client.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
+        client.shutdown().await.unwrap();
+        converse(connection, routes, &NO_TIMEOUTS, true, closed).await;
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_closes_its_sending_side_gets_its_response() {
+        let response = half_closed("/slow", Memory::allowed()).await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("done"), "{response}");
+    }
+
+    #[tokio::test]
+    async fn the_look_for_the_end_of_the_input_does_not_split_a_read() {
+        let (stream, mut client) = tokio::io::duplex(1024);
+        let pace = ClientPace::new(Memory::allowed());
+        let mut connection =
+            ClientConnection::new(Box::new(stream), [127, 0, 0, 1].into(), &NO_TIMEOUTS, pace, "");
+        connection.turn.store(1, Ordering::Relaxed);
+
+        client.write_all(b"body").await.unwrap();
+        connection.flush().await.unwrap();
+        assert_eq!(connection.read(&mut [0; 64]).await.unwrap(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_may_be_gone_does_not_keep_its_connection() {
+        let (memory, begun) = (Memory::allowed(), tokio::time::Instant::now());
+        assert_eq!(half_closed("/never", memory.clone()).await, "");
+        assert_eq!(begun.elapsed().as_secs(), 60);
+        memory.note_rejection();
+        assert_eq!(half_closed("/slow", memory).await, "", "other clients need its place");
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,6 +22,9 @@ const RATE_MIN: u32 = 32 * 1024;
 /// Maximum time by which it may be behind that rate.
 const LAG_MAX: Duration = Duration::from_secs(10);
 
+/// Maximum time without output for a client that has closed its sending side, while others are rejected. Most such clients are gone.
+const DEPARTED_MAX: Duration = Duration::from_secs(1);
+
 /// Interval at which a waiting write checks these limits.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
@@ -55,7 +58,15 @@ impl ClientPace {
                 result
             }
             Poll::Ready(Err(_)) => result,
-            Poll::Pending => self.wait(context).map(Err),
+            Poll::Pending => self.wait(LAG_MAX.saturating_sub(self.lag), context).map(Err),
+        }
+    }
+
+    /// Counts the time until the next write as a stall, because the client has closed its sending side. Fails if that is too long.
+    pub(super) fn input_ended(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        match self.wait(DEPARTED_MAX, context) {
+            Poll::Ready(error) => Err(error),
+            Poll::Pending => Ok(()),
         }
     }
 
@@ -64,12 +75,13 @@ impl ClientPace {
         self.waiting.is_some()
     }
 
-    fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+    /// `short_max` is the limit while other requests are rejected.
+    fn wait(&mut self, short_max: Duration, context: &mut Context<'_>) -> Poll<io::Error> {
         let (since, check) =
             self.waiting.get_or_insert_with(|| (Instant::now(), Box::pin(sleep(CHECK_PERIOD))));
         loop {
             let waited = since.elapsed();
-            if waited >= STALL_MAX || (self.lag.saturating_add(waited) >= LAG_MAX && self.memory.is_short()) {
+            if waited >= STALL_MAX || (waited >= short_max && self.memory.is_short()) {
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "the client reads too slowly"));
             }
             ready!(check.as_mut().poll(context));

@@ -88,7 +88,11 @@ impl Terms {
         Self {
             is_served_locked: ["/v1/admin/init", "/v1/admin/join", "/v1/status", "/metrics"].contains(&route),
             is_checked_once: false,
-            piece_bytes: if route == "/v1/backup" { backup::PIECE_BYTES } else { 0 },
+            piece_bytes: if ["/v1/backup", "/v1/admin/forced-backup"].contains(&route) {
+                backup::PIECE_BYTES
+            } else {
+                0
+            },
             ..Self::new(method, role)
         }
     }
@@ -100,6 +104,7 @@ pub(super) fn router(app: App) -> Router {
         .merge(groups::routes(&app))
         .route_layer(from_fn(idempotency::report_ignored))
         .route("/v1/backup", get(backup::backup))
+        .route("/v1/admin/forced-backup", get(backup::forced_backup))
         .route("/v1/live", get(page::live).options(page::preflight));
     let admitted = Router::new()
         .route("/v1/status", get(admin::status))

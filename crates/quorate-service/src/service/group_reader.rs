@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_codec::one_way::UnknownFields;
+use quorate_codec::json::Source;
 use quorate_node::fleet::{Fleet, GroupId};
 use quorate_node::{Disk, DiskStateMachine, Failed, StateMachine};
 use serde::Serialize;
@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::reads::{QueryRead, ReadHandler, ReadHandlers, StateRead, query_handler, view_handler};
 use super::relay::{GroupReads, RelayShare, SERVICE_CHANNEL};
 use crate::http::error::ApiError;
-use crate::read_body::ReadBody;
+use crate::value_body::ValueBody;
 
 /// Reads any group on any node, for your own routes. [`Group::read`](quorate_node::fleet::Group::read) needs a replica on its node.
 ///
@@ -24,8 +24,8 @@ use crate::read_body::ReadBody;
 ///
 /// ```
 /// # use quorate_node::{StateMachine, fleet::Fleet};
-/// # use quorate_service::axum::{Json, Router, extract::Path, routing::get};
-/// # use quorate_service::GroupReader;
+/// # use quorate_service::axum::{Router, extract::Path, routing::get};
+/// # use quorate_service::{GroupReader, Json};
 /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
 /// # struct Counter(u64);
 /// # impl StateMachine for Counter {
@@ -82,7 +82,7 @@ where
     ///
     /// As [`query`](Self::query).
     pub async fn query_at(&self, group: GroupId, query: &Q) -> Result<(A, u64), ApiError> {
-        let query = ReadBody::encode(query).map_err(ApiError::invalid)?;
+        let query = ValueBody::of_read(query).map_err(ApiError::invalid)?;
         let read = StateRead::Query(QueryRead { query, is_stale: false, is_typed: true });
         let (answered, _) = self.reads.answer((group, RelayShare::Group(group)), read, Duration::MAX).await;
 
@@ -93,7 +93,7 @@ where
                 "another `GroupReader` has taken the channel of this one; give each its own",
             ));
         }
-        let value = answer.body.decode_answer(UnknownFields::IfEmpty).map_err(|error| {
+        let value = answer.body.decode(Source::Answer).map_err(|error| {
             ApiError::unavailable(
                 "too_new",
                 format!("this node cannot read the answer: {error}; complete the upgrade"),

@@ -5,12 +5,11 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use quorate_codec::one_way::Form;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::reads::{QueryRead, StateAnswer};
-use crate::read_body::ReadBody;
+use crate::value_body::ValueBody;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct QueryMessage {
@@ -63,20 +62,20 @@ impl TryFrom<AnswerMessage> for StateAnswer {
     }
 }
 
-fn json_of(body: &ReadBody) -> Option<Box<RawValue>> {
-    if body.form == Form::Json { serde_json::from_slice(&body.bytes).ok() } else { None }
+fn json_of(body: &ValueBody) -> Option<Box<RawValue>> {
+    if body.is_named { None } else { serde_json::from_slice(&body.bytes).ok() }
 }
 
-fn named_of(body: &ReadBody) -> Option<String> {
-    (body.form == Form::Named).then(|| BASE64_STANDARD.encode(&body.bytes))
+fn named_of(body: &ValueBody) -> Option<String> {
+    body.is_named.then(|| BASE64_STANDARD.encode(&body.bytes))
 }
 
-fn body_of(json: Option<Box<RawValue>>, named: Option<String>) -> Result<ReadBody, &'static str> {
+fn body_of(json: Option<Box<RawValue>>, named: Option<String>) -> Result<ValueBody, &'static str> {
     if let Some(json) = json {
-        return Ok(ReadBody { form: Form::Json, bytes: Box::<str>::from(json).into_string().into() });
+        return Ok(ValueBody { is_named: false, bytes: Box::<str>::from(json).into_string().into() });
     }
     let bytes = named.and_then(|text| BASE64_STANDARD.decode(text).ok()).ok_or("its value is missing")?;
-    Ok(ReadBody { form: Form::Named, bytes: bytes.into() })
+    Ok(ValueBody { is_named: true, bytes: bytes.into() })
 }
 
 /// Tells the value `null` from a missing field.

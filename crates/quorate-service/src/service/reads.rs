@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
+use quorate_codec::json::Source;
 use quorate_host::Host;
 use quorate_node::events::FeedError;
 use quorate_node::fleet::{Group, GroupError};
@@ -19,8 +20,8 @@ use tokio::time::sleep;
 use super::read_messages::{AnswerMessage, QueryMessage};
 use crate::api::{FeedEvent, FeedPage};
 use crate::http::error::ApiError;
-use crate::http::lossless::unreadable;
-use crate::read_body::ReadBody;
+use crate::http::lossless::decode_request;
+use crate::value_body::ValueBody;
 
 /// Maximum number of concurrent queries of a state on disk. Further ones wait, so that they leave threads for the log.
 const DISK_QUERIES_MAX: usize = 64;
@@ -35,7 +36,7 @@ pub(super) enum StateRead {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "QueryMessage", try_from = "QueryMessage")]
 pub(super) struct QueryRead {
-    pub(super) query: ReadBody,
+    pub(super) query: ValueBody,
     pub(super) is_stale: bool,
     /// Whether the query was a Rust value.
     pub(super) is_typed: bool,
@@ -54,7 +55,7 @@ pub(super) struct FeedRead {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "AnswerMessage", try_from = "AnswerMessage")]
 pub(super) struct StateAnswer {
-    pub(super) body: ReadBody,
+    pub(super) body: ValueBody,
     /// The index of the state, after a linearizable query.
     pub(super) index: Option<u64>,
     pub(super) generation: Option<u64>,
@@ -96,8 +97,8 @@ pub(super) fn query_handler<S, Q, A>(
 ) -> ReadHandler<S, QueryRead>
 where
     S: StateMachine,
-    Q: DeserializeOwned + Send + 'static,
-    A: Serialize + Send + 'static,
+    Q: Serialize + DeserializeOwned + Send + 'static,
+    A: Serialize + DeserializeOwned + Send + 'static,
 {
     let answer = Arc::new(answer);
     let permits = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
@@ -121,8 +122,8 @@ pub(super) fn view_handler<S, Q, A>(
 ) -> ReadHandler<Disk<S>, QueryRead>
 where
     S: DiskStateMachine,
-    Q: DeserializeOwned + Send + 'static,
-    A: Serialize + Send + 'static,
+    Q: Serialize + DeserializeOwned + Send + 'static,
+    A: Serialize + DeserializeOwned + Send + 'static,
 {
     let answer = Arc::new(answer);
     let permits = Arc::new(Semaphore::new(DISK_QUERIES_MAX));
@@ -153,7 +154,7 @@ fn unreadable_state(error: Failed) -> ApiError {
     ApiError::unavailable("io", format!("this member cannot read its state: {error}; use another member"))
 }
 
-pub(super) fn feed_handler<S: StateMachine, E: Clone + Serialize + Send + 'static>(
+pub(super) fn feed_handler<S: StateMachine, E: Clone + Serialize + DeserializeOwned + Send + 'static>(
     feed: fn(&S) -> &Feed<E>,
 ) -> ReadHandler<S, FeedRead> {
     Arc::new(move |state, FeedRead { after, wait, .. }| {
@@ -219,14 +220,14 @@ impl<S: StateMachine> LocalState<S> {
 }
 
 impl QueryRead {
-    fn decode<Q: DeserializeOwned>(&self) -> Result<Q, ApiError> {
-        self.query.decode_query(self.is_typed).map_err(|error| unreadable("query", error))
+    fn decode<Q: Serialize + DeserializeOwned>(&self) -> Result<Q, ApiError> {
+        decode_request(&self.query, Source::Query { is_exact: self.is_typed }, "query")
     }
 }
 
 impl StateAnswer {
-    fn of(value: &impl Serialize, index: Option<u64>) -> Answered {
-        Ok(Self { body: ReadBody::encode(value).map_err(ApiError::failed)?, index, generation: None })
+    fn of<A: Serialize + DeserializeOwned + 'static>(value: &A, index: Option<u64>) -> Answered {
+        Ok(Self { body: ValueBody::of_read(value).map_err(ApiError::failed)?, index, generation: None })
     }
 }
 

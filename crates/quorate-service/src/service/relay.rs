@@ -308,8 +308,8 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::read_body::ReadBody;
     use crate::service::reads::{FeedRead, feed_handler, query_handler};
+    use crate::value_body::ValueBody;
 
     #[derive(Clone, Default, Serialize, Deserialize)]
     struct Events(Feed<()>);
@@ -334,7 +334,7 @@ mod tests {
             sleep(Duration::from_millis(10) * number).await;
             let read = match number % 2 {
                 0 => StateRead::Query(QueryRead {
-                    query: ReadBody::encode(&()).unwrap(),
+                    query: ValueBody::of_read(&()).unwrap(),
                     is_typed: true,
                     is_stale: false,
                 }),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::Method;
+use axum::middleware::from_fn;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
 use quorate_node::fleet::{Fleet, Restored};
@@ -24,6 +25,7 @@ use crate::application::{Hosted, TokenRequest, TokenSource, no_import};
 use crate::http::Server;
 use crate::http::app::App;
 use crate::http::error::ApiError;
+use crate::http::idempotency::report_ignored;
 use crate::http::routes::{JSON_BYTES_MAX, Terms, guard, public};
 
 pub(super) struct RunningService<S: StateMachine, H> {
@@ -84,8 +86,8 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
         let of_state =
             self.state.router(app, group_routes.is_none()).merge(group_routes.clone().unwrap_or_default());
         let merged = |all: &[super::ForNode<H, Router>], first: Router| {
-            let routes = all.iter().fold(first, |merged, routes| merged.merge(routes(handle.clone())));
-            routes.layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
+            let own = all.iter().map(|routes| routes(handle.clone()).layer(from_fn(report_ignored)));
+            own.fold(first, Router::merge).layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
         };
         guard(merged(&service.routes, of_state), app, terms)
             .merge(public(merged(&service.public_routes, Router::new()), app))

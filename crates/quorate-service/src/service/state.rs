@@ -9,7 +9,6 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use quorate_codec::one_way::Form;
 use quorate_node::errors::NotAccepted;
 use quorate_node::events::FeedError;
 use quorate_node::fleet::{Group, GroupError, GroupId};
@@ -20,15 +19,14 @@ use super::relay::{GroupReads, RelayShare};
 use crate::api::{
     CLUSTER_HEADER, FOREIGN_REQUEST, GENERATION_HEADER, INDEX_HEADER, REPLICA_HEADER, REQUEST_HEADER,
 };
-use crate::command_body::{self, NAMED};
 use crate::groups::scope::group_in_path;
 use crate::http::app::{App, parse_request_id, request_id, time_limit};
 use crate::http::authorize::Grant;
 use crate::http::error::ApiError;
 use crate::http::idempotency::Keyed;
-use crate::http::lossless::{Lossless, is_named, value_body};
+use crate::http::lossless::{Json, is_named, value_body};
 use crate::http::query::Params;
-use crate::read_body::ReadBody;
+use crate::value_body::{NAMED, ValueBody};
 
 /// The beginning of the routes of a group.
 const GROUP_ROUTES: &str = "/v1/groups/{group}";
@@ -101,12 +99,12 @@ fn respond(
     StateAnswer { body, index, generation }: StateAnswer,
     accepts_named: bool,
 ) -> Result<Response, ApiError> {
-    if body.form == Form::Named && !accepts_named {
+    if body.is_named && !accepts_named {
         let error = "JSON cannot hold the answer, which has a value such as infinity or `Some(None)`; change its type, or use \
             `quorate_service::Client`";
         return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not_json", error));
     }
-    let mut response = ([(header::CONTENT_TYPE, body.content_type())], body.bytes).into_response();
+    let mut response = body.into_response();
     for (name, number) in [(INDEX_HEADER, index), (GENERATION_HEADER, generation)] {
         response.headers_mut().extend(number.map(|number| (HeaderName::from_static(name), number.into())));
     }
@@ -130,7 +128,7 @@ pub(super) fn is_query(route: &str) -> bool {
 async fn command<S: StateMachine>(
     State((routes, app)): RouteState<S>,
     (uri, headers, Keyed(key)): (Uri, HeaderMap, Keyed),
-    Lossless(command): Lossless<S::Command>,
+    Json(command): Json<S::Command>,
 ) -> Result<Response, ApiError> {
     let is_named = is_named(&headers);
     Params::of(&uri)?.finish()?;
@@ -141,12 +139,11 @@ async fn command<S: StateMachine>(
     let (id, limit) =
         (headers.get(REQUEST_HEADER).map(|id| id.to_str().unwrap_or_default()), limit_of(&headers)?);
     let encode = |response: S::Response| {
-        let body =
-            if is_named { command_body::encode(&response) } else { command_body::foreign_json(&response) };
-        body.map(|(body, kind)| {
-            ([(header::CONTENT_TYPE, HeaderValue::from_static(kind))], body).into_response()
+        let body = if is_named { ValueBody::of_command(&response) } else { ValueBody::json(&response) };
+        body.map(ValueBody::into_response).map_err(|error| {
+            let cause = format!("JSON cannot hold it ({error}); use `quorate_service::Client`");
+            ProposeError::NoResponse { cause: if is_named { error.to_string() } else { cause } }
         })
-        .map_err(|cause| ProposeError::NoResponse { cause })
     };
     match &routes.states {
         ServedStates::Node(node) => {
@@ -182,7 +179,7 @@ async fn query<S: StateMachine>(
     (grant, uri, headers): (Grant, Uri, HeaderMap),
     request: Request,
 ) -> Result<Response, ApiError> {
-    let query = ReadBody::received(value_body(request).await?, is_named(&headers));
+    let query = value_body(request).await?;
     let mut params = Params::of(&uri)?;
     let is_stale = params.flag("stale")?;
     params.finish()?;

@@ -120,7 +120,11 @@ impl<S: Ledger> Member<S> {
             (Way::Handle, Handle::Group(group, _), Some(key)) => {
                 group.propose_with_key(key, command).await.map_err(text)
             }
-            (Way::Client, ..) => self.client::<S>().propose(&command).await.map_err(text),
+            (Way::Client, ..) => {
+                let client = self.client::<S>();
+                let client = key.map_or(client.clone(), |key| client.with_key(key).unwrap());
+                client.propose(&command).await.map_err(text)
+            }
             (Way::Http, ..) => {
                 let header = key.map(|key| ("idempotency-key", key));
                 let response = self.post("command", header, serde_json::to_string(&command).unwrap()).await?;

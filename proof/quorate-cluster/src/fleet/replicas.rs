@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use quorate_host::fs;
 use quorate_node::AlarmKind;
 use quorate_node::divergence::{Refilled, Verification};
 use quorate_node::fleet::{self, GroupError};
+use quorate_node::recovery::BackupError;
 
 use crate::acts::Verb;
 use crate::divergence::Replicas;
@@ -84,11 +86,19 @@ impl Replicas for Play<'_> {
         Ok(self.group_status(machine, group).await.is_ok_and(|status| status.leader == Some(id_of(machine))))
     }
 
-    async fn is_stained(&mut self, machine: u64, group: u64) -> Option<bool> {
+    async fn reads_stain(&mut self, machine: u64, group: u64) -> Option<bool> {
         let read = self.cluster.clients.call(machine, move |fleet| async move {
             fleet.read(group, Read::Quorum, |ledger| ledger.spot.0 == STAIN).await
         });
         answer(read).await.ok()
+    }
+
+    async fn force_backup(&mut self, machine: u64) -> Option<String> {
+        let backup = self.cluster.clients.call(machine, |fleet| async move {
+            let pieces: Vec<_> = fleet.force_backup().await?.collect().await;
+            Ok::<_, BackupError>(String::from_utf8_lossy(&pieces.concat()).into_owned())
+        });
+        answer(backup).await.ok()
     }
 
     async fn snapshots_installed(&mut self, machine: u64) -> Option<u64> {

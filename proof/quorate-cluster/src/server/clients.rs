@@ -9,7 +9,7 @@ use crate::promise::{Promise, Trouble, broken, fail};
 use crate::server::http::{Request, Response, Silence, events};
 use crate::server::model::{ClusterId, Writes};
 use crate::server::network::Pending;
-use crate::server::store::{JSON, Wire, fast, wire};
+use crate::server::store::{JSON, Wire, micros, wire};
 use crate::server::world::{ANSWER_MAX, World};
 
 /// Size of every third value. A state on disk keeps such values in files of their own.
@@ -231,7 +231,7 @@ impl World {
         let (mut last, mut longest, mut began) = (Duration::ZERO, Duration::ZERO, earliest);
         for ((key, other), (answer, time)) in keys.iter().zip(others).zip(client()) {
             longest = longest.max(time - last);
-            let times = (std::mem::replace(&mut began, earliest + fast(time)), latest + fast(time));
+            let times = (std::mem::replace(&mut began, earliest + micros(time)), latest + micros(time));
             let is_acknowledged = match other {
                 Some(request) => self.record(&cluster, request, times, Response::of(answer))?.is_some(),
                 None => self.judge_write(&cluster, key, &Response::of(answer))?,

@@ -14,13 +14,11 @@ use crate::server::world::{ANSWER_MAX, Disk, World};
 /// Leases and keys that last up to this long are awaited.
 const SHORT: u64 = 5 * SECOND;
 
-/// How much later a lease may end in a simulated cluster that is healthy, and has always had right wall clocks.
+/// How much later a lease may end in a simulated cluster that is healthy, and has always had right wall clocks. Its margin and a slow
+/// time add 1 % of its lifetime each.
 const LATE_MAX: u64 = 3 * SECOND;
 
-/// By how much the time of a cluster may be behind its wall clocks, because messages were held up. It catches up after a restart.
-const LAG_MAX: u64 = SECOND;
-
-/// The same with processes on a busy machine.
+/// By how much a lease may end early with processes on a busy machine, or in a cluster with the last release.
 const REAL_LAG_MAX: u64 = 60 * SECOND;
 
 /// Stamps and virtual timers are whole milliseconds.
@@ -115,8 +113,7 @@ impl World {
         match (has_restarted, self.backend.is_virtual()) {
             (true, _) if may_differ || self.setup.has_rules => u64::MAX,
             (_, false) => REAL_LAG_MAX,
-            (true, true) => LAG_MAX,
-            (false, true) => ROUNDING,
+            (_, true) => ROUNDING,
         }
     }
 
@@ -157,15 +154,14 @@ impl World {
             let Some((key, end)) = ends.iter().min_by_key(|(_, end)| end.earliest) else { break };
             let is_late = asked > deadline && overdue_reads > OVERDUE_READS_MIN;
             let due = serves_since.zip(end.latest).map(|(since, latest)| since.max(latest));
-            if is_exact && due.is_some_and(|due| now > due + LATE_MAX) || is_late {
+            if is_exact && due.is_some_and(|due| now > due + end.lifetime / 50 + LATE_MAX) || is_late {
                 return overdue(
                     Promise::Ends,
                     format!("{key} has a lifetime of {} s, and does not expire", end.lifetime / SECOND),
                 );
             }
             (any, overdue_reads) = (true, overdue_reads + u32::from(now > end.earliest));
-            // The clock of histories is fast.
-            let left = Duration::from_micros(end.earliest.saturating_sub(now + LAST_LOOK) / 101 * 100);
+            let left = Duration::from_micros(end.earliest.saturating_sub(now + LAST_LOOK));
             self.backend.sleep(if left.is_zero() { LOOK_PAUSE } else { left });
         }
         self.tally.add("expiries that were awaited", any.into());

@@ -103,8 +103,13 @@ impl Replicas for World {
         Ok(self.report(machine as u8)?.is_some_and(|report| report.leads()))
     }
 
-    async fn is_stained(&mut self, machine: u64, _: u64) -> Option<bool> {
+    async fn reads_stain(&mut self, machine: u64, _: u64) -> Option<bool> {
         Some(self.call::<Value>(machine, "/v1/query", json!("mark")).ok()?.get("spot")? == STAIN)
+    }
+
+    async fn force_backup(&mut self, machine: u64) -> Option<String> {
+        let answer = self.send(machine as u8, ("GET", "/v1/admin/forced-backup", ""), "", CALL_MAX).ok()?;
+        (answer.status == 200).then_some(answer.text)
     }
 
     async fn snapshots_installed(&mut self, machine: u64) -> Option<u64> {

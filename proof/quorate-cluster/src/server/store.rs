@@ -66,9 +66,9 @@ impl Default for Ledger {
 /// The method, the path and the body of a request.
 pub(crate) type Wire = (&'static str, String, String);
 
-/// The time of histories. It is 1 % fast, as the time of a cluster may be.
-pub(crate) fn fast(time: Duration) -> u64 {
-    (time + time / 100).as_micros() as u64
+/// The time of histories.
+pub(crate) fn micros(time: Duration) -> u64 {
+    time.as_micros() as u64
 }
 
 impl World {
@@ -78,7 +78,7 @@ impl World {
 
     /// The present time. Virtual time may stand still between two requests, which would let them overlap.
     pub(crate) fn note_time(&mut self) -> u64 {
-        self.store.last_time = fast(self.backend.now()).max(self.store.last_time + 1);
+        self.store.last_time = micros(self.backend.now()).max(self.store.last_time + 1);
         self.store.last_time
     }
 

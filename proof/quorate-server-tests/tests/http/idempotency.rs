@@ -122,3 +122,18 @@ async fn a_repeated_renewal_fails_once_its_lease_has_ended() {
         assert_eq!(send(&server, &renew, &[header], "").await.1["code"], "no_lease", "{header:?}");
     }
 }
+
+#[tokio::test]
+async fn two_rust_clients_with_one_key_write_once() {
+    let server = Server::founded().await;
+    let client = || quorate_server::client::Client::new([server.address.clone()], Duration::from_secs(60));
+    let key = r#"order "17", \ part"#;
+    let first = client().with_key(key).unwrap().put("a", "1".into()).await.unwrap();
+    assert_eq!(client().with_key(key).unwrap().put("a", "1".into()).await, Ok(first));
+
+    let other = client().with_key(key).unwrap().put("a", "2".into()).await.unwrap_err();
+    assert!(other.to_string().contains("another request"), "{other}");
+    for invalid in ["", "é", "a\nb"] {
+        assert!(client().with_key(invalid).is_err());
+    }
+}

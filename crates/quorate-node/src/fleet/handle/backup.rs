@@ -12,6 +12,7 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::operations::backup::Backups;
 use crate::fleet::operations::backup::restore::{Origin, Restored, Restorer};
 use crate::fleet::operations::backup_writer::SavedGroup;
+use crate::fleet::operations::verify::outvoted_replicas;
 use crate::state::application::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupInfo, PartialBackup};
 use crate::storage::spool::Spool;
@@ -79,6 +80,16 @@ impl<S: StateMachine> Fleet<S> {
     /// catalog loses its quorum.
     pub async fn partial_backup_to(&self, file: impl Into<PathBuf>) -> Result<PartialBackup, BackupError> {
         Backups::new(&self.client).partial_backup_to(file.into()).await
+    }
+
+    /// The bytes of a file with the replicas of this node that a majority has outvoted, as they are now. Use it to rescue a minority that
+    /// was right: stop the writes to these groups, take this backup, remove the groups, and [restore](Self::restore) them.
+    ///
+    /// # Errors
+    ///
+    /// As for [`backup`](Self::backup), and [`BackupError::NotOutvoted`].
+    pub async fn force_backup(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
+        Box::pin(outvoted_replicas(&self.client)).await
     }
 
     /// Creates the groups of a [backup](Self::backup_to) in this cluster, and returns once all are placed. Let all nodes join first,

@@ -29,6 +29,7 @@ use crate::state::application::erased::{ApplicationState, PreparedRead};
 use crate::state::application::feed::{Feed, FeedError};
 use crate::state::application::response::{EncodedResponse, explain};
 use crate::state::application::state_machine::StateMachine;
+use crate::state::records::client_sessions::digest_for_session;
 use crate::state::records::idempotency::{KeyedRequest, request_digest};
 use crate::storage::spool::Spool;
 
@@ -90,7 +91,13 @@ impl<S: StateMachine> Group<S> {
         let request = id.map(|id| CallerRequest { id, leader: None });
         let budget = self.client.budget();
         let frees_space = S::frees_space(&command);
-        let encoded = self.encode(command, 0, &budget).await?;
+        let version = self.client.inner().local.state().cluster_version();
+        let digest =
+            digest_for_session::<S>(id, &command, version).map_err(|cause| GroupError::Invalid { cause })?;
+        let mut encoded = self.encode(command, 0, &budget).await?;
+        if let Some(digest) = digest {
+            encoded = encoded.with_digest(digest);
+        }
 
         let response = self.send(LogCommand { request, ..encoded }, frees_space, budget).await?;
         response.decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })

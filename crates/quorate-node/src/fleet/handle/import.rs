@@ -24,12 +24,12 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// No group repeats a log index or a time of the backup. The replicated metadata, which has the tokens of a
     /// service, comes along [unless this cluster has other metadata](Restored::kept_metadata). Old request ids are expired.
-    /// **Idempotency keys do not come along.**
+    /// Each group gets the idempotency keys of the backup, so a retry is not applied again in any of them.
     ///
     /// # Errors
     ///
     /// As for [`read_backup`](crate::recovery::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
-    /// this backup.
+    /// this backup, or if the copies of the keys would exceed [`Limits::key_bytes`](crate::fleet::Limits::key_bytes).
     pub async fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         &self,
         backup: impl Into<PathBuf>,

@@ -13,6 +13,7 @@ use quorate_host::{Host, fs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use super::conversion::keep_snapshots;
 use crate::api::builder::{Builder, GroupLimits};
 use crate::api::error::{ConfigError, StartError, StopReason};
 use crate::api::member::Uid;
@@ -148,7 +149,7 @@ async fn start_driver(
     }
 
     let is_returning = read_is_returning(&builder).await?;
-    let storage = open_storage(&builder, &node, limits, states).await?;
+    let storage = open_storage(&builder, &node, &catalog, limits, states).await?;
     let setup = new_setup(&builder, limits, &node, catalog, &storage, clocks, is_returning);
 
     let opening = with_checkpoints(&setup, &builder, &node).await;
@@ -256,11 +257,20 @@ async fn until_loaded(setup: &Setup, mut progress: mpsc::Receiver<()>) {
 async fn open_storage(
     builder: &Builder,
     node: &Node<()>,
+    catalog: &Catalog,
     limits: Limits,
     states: StateSource,
 ) -> Result<OpenStorage, StartError> {
     let owner = node.member().uid;
     let files = open_log(builder, owner, limits).await?;
+    if matches!(states, StateSource::Disk(_))
+        && let Err(error) = keep_snapshots(&builder.data_dir, node, catalog, &files).await
+    {
+        // Closing the log blocks.
+        let _ = builder.host.blocking(move || drop(files)).await;
+        return Err(error);
+    }
+
     let dir = builder.data_dir.clone();
     let eligibility = node.inner().eligibility.clone();
     let open = move || {

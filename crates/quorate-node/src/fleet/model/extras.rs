@@ -13,7 +13,7 @@ use super::types::GroupSnapshot;
 use crate::api::error::{NotAccepted, ProposeError};
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply, decode, invalid};
-use crate::state::application::erased::{ApplyPoint, UntypedStateMachine};
+use crate::state::application::erased::ApplyPoint;
 use crate::state::application::error::StateError;
 use crate::state::records::client_sessions::{ClientSessions, known_reply, record_reply, reply_to_duplicate};
 use crate::state::records::idempotency::IdempotencyTable;
@@ -52,7 +52,6 @@ impl GroupExtras {
     /// Advances the time, and calls `apply` unless the request id or the key of the command has a reply already.
     pub(crate) fn apply_once(
         &mut self,
-        application: &dyn UntypedStateMachine,
         index: u64,
         command: &LogCommand,
         apply: impl FnOnce(ApplyPoint) -> Result<SessionReply, StateError>,
@@ -64,7 +63,7 @@ impl GroupExtras {
         }
         let Some(request) = command.request else { return Ok(apply(at)?.reply) };
         let clients = self.clients.get_or_insert_with(|| first_sessions(index));
-        let repeat = |first: &_| reply_to_duplicate(application, first, command);
+        let repeat = |first: &_| reply_to_duplicate(first, command);
         if let Some(reply) = known_reply(clients, (index, request.id), repeat) {
             return Ok(reply);
         }

@@ -1,23 +1,27 @@
 //! Writes the records of a [file with groups](crate::storage::group_backup_file). Backups and recoveries use it, and so
-//! does a node that saves a superseded or disputed replica.
+//! does a node that saves a superseded or disputed replica, or its states in memory before they move to disk.
 
 use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::pin::pin;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::future::join;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use quorate_host::Host;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::api::error::{ReadError, StartError};
+use crate::api::member::ClusterId;
 use crate::fleet::client::FleetClient;
 use crate::fleet::model::types::{GroupId, Placement};
 use crate::fleet::store::replica_state::ReplicaHeader;
+use crate::node::Node;
 use crate::state::application::error::StateError;
 use crate::storage::backup_file::{BackupError, BackupFile};
-use crate::storage::group_backup_file::{BackupHeader, BackupRecord, Encoder};
+use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Encoder};
 use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 
 /// What a file says about a group, beside its state. Not a stable API.
@@ -36,6 +40,14 @@ pub struct SavedGroup {
     pub extras_bytes: Option<NonZeroUsize>,
 }
 
+/// The snapshot of one replica, which no quorum has confirmed.
+pub(crate) struct SavedReplica {
+    pub(crate) group: GroupId,
+    pub(crate) generation: u64,
+    pub(crate) placement: Placement,
+    pub(crate) snapshot: StateBytes,
+}
+
 /// Sends the records of a file.
 pub(crate) struct BackupWriter {
     encoder: Encoder,
@@ -47,6 +59,29 @@ impl BackupWriter {
     pub(crate) fn new() -> (Self, BoxStream<'static, Bytes>) {
         let (out, mut bytes) = mpsc::channel(1);
         (Self { encoder: Encoder::default(), out }, stream::poll_fn(move |cx| bytes.poll_recv(cx)).boxed())
+    }
+
+    /// Writes a whole file of replicas. After an error, the file names the cause.
+    pub(crate) async fn write_replicas(
+        mut self,
+        head: BackupHeader,
+        replicas: impl Stream<Item = Result<SavedReplica, String>>,
+    ) -> Result<(), String> {
+        self.write(&BackupRecord::Head(head), Bytes::new()).await?;
+        let mut replicas = pin!(replicas);
+        let mut end = BackupTrailer::default();
+        while let Some(replica) = replicas.next().await {
+            let SavedReplica { group, generation, placement, snapshot } = match replica {
+                Ok(replica) => replica,
+                Err(cause) => {
+                    self.write(&BackupRecord::Failed(cause.clone()), Bytes::new()).await?;
+                    return Err(cause);
+                }
+            };
+            self.write_rebuilt((group, generation), placement, snapshot).await?;
+            end.groups += 1;
+        }
+        self.write(&BackupRecord::End(end), Bytes::new()).await
     }
 
     /// Writes one generation of a group from the snapshot of a [rebuilt](super::recovery::rebuild) replica.
@@ -117,9 +152,31 @@ impl BackupWriter {
 pub(crate) async fn file_header(client: &FleetClient, is_stale: bool) -> Result<BackupHeader, BackupError> {
     let ((), index) = client.node.read_at(|()| ()).await?;
     let cluster_id = client.node.cluster_id().ok_or(ReadError::Uninitialized)?;
-    let members = client.inner().local.state().members();
+    Ok(local_header(&client.node, cluster_id, index, is_stale))
+}
+
+/// As [`file_header`], from the catalog as this node has it at `index`.
+pub(crate) fn local_header(
+    node: &Node<()>,
+    cluster_id: ClusterId,
+    index: u64,
+    is_stale: bool,
+) -> BackupHeader {
+    let members = node.inner().local.state().members();
     let members = members.membership.nodes().map(|(id, member)| (*id, member.peer_addr.clone())).collect();
-    Ok(BackupHeader { cluster_id, index, members, is_stale, time_and_date: client.inner().time.dated() })
+    BackupHeader { cluster_id, index, members, is_stale, time_and_date: node.inner().time.dated() }
+}
+
+/// Stores a file of replicas.
+pub(crate) async fn store_replicas(
+    head: BackupHeader,
+    replicas: impl Stream<Item = Result<SavedReplica, String>>,
+    path: PathBuf,
+) -> Result<(), String> {
+    let (writer, bytes) = BackupWriter::new();
+    let (written, stored) =
+        join(writer.write_replicas(head, replicas), store(bytes, path, BackupFile::finish)).await;
+    stored.map_err(|error| error.to_string()).and(written)
 }
 
 /// Writes the bytes of a backup to a file, and ends it with `finish`.

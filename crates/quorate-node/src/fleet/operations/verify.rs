@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 
-use super::backup_writer::{BackupWriter, file_header, store};
+use super::backup_writer::{BackupWriter, SavedReplica, file_header, store_replicas};
 use crate::api::verification::RefillError;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::entry::{Key, ReplicaId};
@@ -15,8 +16,7 @@ use crate::fleet::model::types::GroupId;
 use crate::fleet::runtime::driver::{AuditRequest, DriverRequest};
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::checks::audit::Audited;
-use crate::storage::backup_file::BackupFile;
-use crate::storage::group_backup_file::{BackupRecord, BackupTrailer};
+use crate::storage::backup_file::BackupError;
 use crate::verify::{LocalReplica, Participant, Participants, ReplicaFilter, VerifiedGroups};
 
 /// Maximum wait for the new replica of a refill. The move continues afterwards.
@@ -107,23 +107,48 @@ async fn refill_here(client: &TimedClient, group: GroupId, key: Key) -> Result<(
 
 async fn save_replica(client: &TimedClient, group: GroupId, key: Key, file: PathBuf) -> Result<(), String> {
     let head = file_header(client, true).await.map_err(|error| error.to_string())?;
+    let replica = present_state(client, group, key).await?;
+    if !client.setup.log.has_space_for_snapshot(replica.snapshot.len(), 0) {
+        return Err("the disk has no space for it".to_owned());
+    }
+    store_replicas(head, stream::iter([Ok(replica)]), file).await
+}
+
+/// The bytes of a file with the replicas of this node that a majority has outvoted.
+pub(crate) async fn outvoted_replicas(
+    client: &TimedClient,
+) -> Result<BoxStream<'static, Bytes>, BackupError> {
+    let head = file_header(client, true).await?;
+    let mut outvoted = Vec::new();
+    for (key, divergence) in client.inner().local.state().divergences.all() {
+        if let Some(group) = divergence.group
+            && divergence.is_outvoted
+        {
+            outvoted.push((group, key));
+        }
+    }
+    if outvoted.is_empty() {
+        return Err(BackupError::NotOutvoted);
+    }
+    outvoted.sort_unstable();
+
+    let (writer, bytes) = BackupWriter::new();
+    let owned = client.clone();
+    client.inner().local.lifecycle().spawn(async move {
+        let replicas = stream::iter(outvoted).then(|(group, key)| present_state(&owned, group, key));
+        if let Err(cause) = writer.write_replicas(head, replicas).await {
+            tracing::warn!(cause, "a forced backup was interrupted");
+        }
+    });
+    Ok(bytes)
+}
+
+async fn present_state(client: &TimedClient, group: GroupId, key: Key) -> Result<SavedReplica, String> {
     let state = state_of(client, key).await;
     let (plan, state) = client.catalog.plan(group).zip(state).ok_or("the replica does not run")?;
 
     let spool = client.setup.spool();
     let snapshot = client.setup.host.blocking(move || state.freeze()?.spooled(spool)).await;
     let snapshot = snapshot.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    if !client.setup.log.has_space_for_snapshot(snapshot.len(), 0) {
-        return Err("the disk has no space for it".to_owned());
-    }
-
-    let (mut writer, bytes) = BackupWriter::new();
-    let write = async move {
-        writer.write(&BackupRecord::Head(head), Bytes::new()).await?;
-        writer.write_rebuilt((group, plan.generation), plan.placement.clone(), snapshot).await?;
-        let end = BackupTrailer { groups: 1, ..BackupTrailer::default() };
-        writer.write(&BackupRecord::End(end), Bytes::new()).await
-    };
-    let (written, stored) = join(write, store(bytes, file, BackupFile::finish)).await;
-    stored.map_err(|error| error.to_string()).and(written)
+    Ok(SavedReplica { group, generation: plan.generation, placement: plan.placement.clone(), snapshot })
 }

@@ -263,7 +263,7 @@ impl DriverContext {
         self.links.pass_permits(self.now, &self.sending, ready);
     }
 
-    /// See [`Builder::stop_serving_if_diverged`].
+    /// False if a majority has outvoted the state of this replica.
     pub(crate) fn serves(&self, key: Key) -> bool {
         self.inner.local.state().divergences.serves(key)
     }

@@ -11,8 +11,6 @@ use quorate::rt::nonpoison::Mutex;
 use crate::fleet::model::extras::GroupExtras;
 use crate::state::records::idempotency::IdempotencyTable;
 
-/// Estimated memory in the tables for one key and for one session, beside the text and the response.
-const KEY_OVERHEAD_BYTES: usize = 400;
 const SESSION_OVERHEAD_BYTES: usize = 200;
 
 /// The sum of all [`UsageShare`]s of a node.
@@ -49,15 +47,15 @@ impl NodeUsage {
 
 impl UsageShare {
     pub(crate) fn count(&mut self, extras: Option<&GroupExtras>) {
-        let (keys, key_bytes) = extras.and_then(|it| it.keys.as_ref()).map_or((0, 0), IdempotencyTable::size);
+        let key_bytes = extras.and_then(|it| it.keys.as_ref()).map_or(0, IdempotencyTable::memory_bytes);
         let clients = extras.and_then(|it| it.clients.as_ref());
         let (sessions, response_bytes) = clients.map_or((0, 0), |table| (table.len(), table.bytes()));
         self.sessions = sessions;
         self.set(DeduplicationUsage {
-            key_bytes: key_bytes.saturating_add(keys * KEY_OVERHEAD_BYTES) as u64,
+            key_bytes,
             session_bytes: response_bytes.saturating_add(sessions * SESSION_OVERHEAD_BYTES) as u64,
             replicas: 1,
-            with_keys: u64::from(keys > 0),
+            with_keys: u64::from(key_bytes > 0),
             with_sessions: u64::from(sessions > 0),
         });
     }

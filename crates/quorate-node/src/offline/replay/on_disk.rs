@@ -14,6 +14,7 @@ use quorate_host::fs;
 use super::{OTHER_VERSION, Replay, ReplayError, ReplayTrial, check_commands};
 use crate::atomic_files::remove_all;
 use crate::offline::inspect::Stopped;
+use crate::state::application::digest::StateDigest;
 use crate::state::application::disk_state_machine::{Disk, DiskStateMachine, Failed};
 use crate::state::application::store::StoreOpener;
 use crate::state::checks::audit::{ApplyObserver, Audited};
@@ -104,7 +105,7 @@ fn replay_in_scratch(
         .map_err(ReplayError::failed)
 }
 
-fn end_and_digest(location: StoreLocation) -> io::Result<(u64, u64)> {
+fn end_and_digest(location: StoreLocation) -> io::Result<(u64, StateDigest)> {
     let store = location
         .open::<NodeConfig>()?
         .ok_or_else(|| io::Error::other("the stored state is incomplete; use another member"))?;
@@ -118,7 +119,7 @@ fn apply_log(
     stopped: &mut Stopped,
     location: StoreLocation,
     store: Prepared<NodeConfig>,
-    (end, digest): (u64, u64),
+    (end, digest): (u64, StateDigest),
 ) -> io::Result<Replay> {
     let (on_disk, state) = ReplicatedState::on_disk(location, store);
     let commands = Arc::new(Mutex::new(Vec::<u64>::new()));

@@ -20,7 +20,7 @@ use crate::state::application::state_machine::StateMachine;
 
 /// The version of an envelope whose payload is only the command. It is independent of the application's command version.
 ///
-/// The node's own entries use 5 and 6 (`state/records/replicated_metadata.rs`), and 128 and 129
+/// The node's own entries use 5, 6 and 9 (`state/records/replicated_metadata.rs`), and 128 and 129
 /// (`state/records/settings.rs`). 7 is not in use.
 pub(crate) const ENVELOPE: u8 = 3;
 /// The oldest version that this program reads. Its commands have no request.
@@ -30,6 +30,14 @@ pub(crate) const ENVELOPE_STAMPED: u8 = 4;
 /// The version of an envelope whose payload begins with a timestamp and an idempotency key
 /// (`state/records/idempotency.rs`).
 pub(crate) const ENVELOPE_KEYED: u8 = 8;
+/// The version of an envelope whose payload begins with the digest of a remote client's request, little-endian. From cluster version 6.
+pub(crate) const ENVELOPE_DIGESTED: u8 = 10;
+/// The same with a timestamp before the digest.
+pub(crate) const ENVELOPE_STAMPED_DIGESTED: u8 = 11;
+/// As [`ENVELOPE_KEYED`], for a command that is applied only after the previous command of its batch. From cluster version 6.
+pub(crate) const ENVELOPE_KEYED_NEXT: u8 = 12;
+/// The size of the digest of a request, in bytes.
+const DIGEST_BYTES: usize = 8;
 /// The size of a timestamp, in bytes.
 pub(crate) const STAMP_BYTES: usize = 8;
 
@@ -191,7 +199,8 @@ impl LogCommand {
         Ok(Self::wrap::<S>(command, uses_time, format, format.encode(command)?))
     }
 
-    /// As [`of`](Self::of), but by name where that is possible. The result exceeds `bytes_max` if the command is too large.
+    /// As [`of`](Self::of), but by name, unless the application has chosen positions. The result exceeds `bytes_max` if the command is too
+    /// large.
     pub(crate) fn for_cluster<S: StateMachine>(
         command: &S::Command,
         uses_time: bool,
@@ -201,28 +210,9 @@ impl LogCommand {
             return Self::of::<S>(command, uses_time);
         }
 
-        let by_name = |payload| Self::wrap::<S>(command, uses_time, Encoding::Named, payload);
-        let named = match Encoding::Named.encode(command) {
-            Ok(payload) => by_name(payload),
-            // Some types decode only by position.
-            Err(cause) => return Self::of::<S>(command, uses_time).map_err(|_| cause),
-        };
-        if named.payload.len() <= bytes_max {
-            return Ok(named);
-        }
-
-        // A command is accepted if it fits without its names.
-        let released = match Self::of::<S>(command, uses_time) {
-            Ok(released) if released.payload.len() < named.payload.len() => released,
-            _ => return Ok(named),
-        };
-        if released.payload.len() <= bytes_max
-            && let Some(compressed) = named.application_payload().and_then(compress).map(by_name)
-            && compressed.payload.len() <= bytes_max
-        {
-            return Ok(compressed);
-        }
-        Ok(released)
+        let stamp_bytes = if uses_time && S::needs_time(command) { STAMP_BYTES } else { 0 };
+        let payload = encode_named(command, S::FORMAT, bytes_max.saturating_sub(stamp_bytes))?;
+        Ok(Self::wrap::<S>(command, uses_time, Encoding::Named, payload))
     }
 
     fn wrap<S: StateMachine>(
@@ -250,12 +240,39 @@ impl LogCommand {
         Self { request: Some(request), ..self }
     }
 
+    /// The same command with the [digest](crate::state::records::idempotency::request_digest) of what a remote client has requested.
+    pub(crate) fn with_digest(self, digest: u64) -> Self {
+        let (envelope, stamp_bytes) = match self.envelope {
+            ENVELOPE_STAMPED => (ENVELOPE_STAMPED_DIGESTED, STAMP_BYTES),
+            _ => (ENVELOPE_DIGESTED, 0),
+        };
+        let (stamp, command) = self.payload.split_at(stamp_bytes);
+        Self { envelope, payload: [stamp, &digest.to_le_bytes(), command].concat().into(), ..self }
+    }
+
+    /// The digest of the request, if the command has one, and the bytes of the application.
+    pub(crate) fn digested(&self) -> Option<(u64, &[u8])> {
+        let after_stamp = match self.envelope {
+            ENVELOPE_DIGESTED => &self.payload,
+            ENVELOPE_STAMPED_DIGESTED => self.payload.get(STAMP_BYTES..)?,
+            _ => return None,
+        };
+        let (digest, command) = after_stamp.split_first_chunk()?;
+        Some((u64::from_le_bytes(*digest), command))
+    }
+
+    /// The size that the limit on commands applies to. It leaves out the digest, so that a raise of the cluster version refuses no command.
+    pub(crate) fn limited_bytes(&self) -> usize {
+        self.payload.len() - self.digested().map_or(0, |_| DIGEST_BYTES)
+    }
+
     /// The encoded command of the application; `None` for the node's own entries.
     pub(crate) fn application_payload(&self) -> Option<&[u8]> {
         match self.envelope {
             ENVELOPE_MIN..=ENVELOPE => Some(&self.payload),
             ENVELOPE_STAMPED => self.payload.get(STAMP_BYTES..),
-            ENVELOPE_KEYED => Some(self.keyed()?.1),
+            ENVELOPE_KEYED | ENVELOPE_KEYED_NEXT => Some(self.keyed()?.1),
+            ENVELOPE_DIGESTED | ENVELOPE_STAMPED_DIGESTED => Some(self.digested()?.1),
             _ => None,
         }
     }
@@ -268,9 +285,11 @@ impl LogCommand {
     pub fn decode<T: Serialize + DeserializeOwned>(&self) -> Result<T, String> {
         let payload = self.application_payload().ok_or_else(|| match self.envelope {
             ENVELOPE_STAMPED => "its stamp is missing".to_owned(),
-            ENVELOPE_KEYED => "its idempotency key cannot be read".to_owned(),
+            ENVELOPE_KEYED | ENVELOPE_KEYED_NEXT => "its idempotency key cannot be read".to_owned(),
+            ENVELOPE_DIGESTED | ENVELOPE_STAMPED_DIGESTED => "the digest of its request is missing".to_owned(),
             other => format!(
-                "its envelope has version {other}, this program reads {ENVELOPE_MIN} to {ENVELOPE_STAMPED} and {ENVELOPE_KEYED}"
+                "its envelope has version {other}, this program reads {ENVELOPE_MIN} to {ENVELOPE_STAMPED}, {ENVELOPE_KEYED}, and \
+                 {ENVELOPE_DIGESTED} to {ENVELOPE_KEYED_NEXT}"
             ),
         })?;
         unpanicked(|| self.format.decode(payload)).unwrap_or_else(Err)
@@ -309,28 +328,42 @@ pub enum ApplyReply {
     TooManyKeys,
     /// The reply to a command in the named encoding. Its first byte tells what follows (`response.rs`).
     Tagged(Bytes),
+    /// The command was not applied, because the previous command of its batch with an idempotency key was not.
+    EarlierFailed,
 }
 
 /// The reply to a request, as the table of sessions holds it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(from = "StoredReply", into = "StoredReply")]
 pub struct SessionReply {
     pub(crate) reply: ApplyReply,
-    /// Digest of what was [requested](StateMachine::requested), if this process has applied the request. Snapshots do not
-    /// hold it, because members of the first release read them.
-    #[serde(skip)]
+    /// The [digest](LogCommand::with_digest) of the request, if its command had one.
     pub(crate) requested: Option<u64>,
     /// Digest of the response, which members compare. It is read only right after the command was applied.
-    #[serde(skip)]
     pub(crate) checksum: u64,
     /// The [signatures](super::layout::signature) of the command and of a response by position, read at the same time.
-    #[serde(skip)]
     pub(crate) signatures: [u32; 2],
+}
+
+/// The stored form of a [`SessionReply`]. Without a digest, it has the bytes of its [`ApplyReply`], which older releases read.
+#[derive(Serialize, Deserialize)]
+enum StoredReply {
+    Response(Bytes),
+    NoResponse(String),
+    NotLeader(u64),
+    Expired(u64),
+    Reused,
+    KeyReused,
+    TooManyKeys,
+    Tagged(Bytes),
+    EarlierFailed,
+    WithDigest(u64, ApplyReply),
 }
 
 /// Compares only what is replicated.
 impl PartialEq for SessionReply {
     fn eq(&self, other: &Self) -> bool {
-        self.reply == other.reply
+        self.reply == other.reply && self.requested == other.requested
     }
 }
 
@@ -340,6 +373,68 @@ impl From<ApplyReply> for SessionReply {
     fn from(reply: ApplyReply) -> Self {
         Self { reply, requested: None, checksum: 0, signatures: [0; 2] }
     }
+}
+
+impl From<StoredReply> for SessionReply {
+    fn from(stored: StoredReply) -> Self {
+        Self::from(match stored {
+            StoredReply::WithDigest(digest, reply) => {
+                return Self { requested: Some(digest), ..reply.into() };
+            }
+            StoredReply::Response(bytes) => ApplyReply::Response(bytes),
+            StoredReply::NoResponse(cause) => ApplyReply::NoResponse(cause),
+            StoredReply::NotLeader(term) => ApplyReply::NotLeader(term),
+            StoredReply::Expired(index) => ApplyReply::Expired(index),
+            StoredReply::Reused => ApplyReply::Reused,
+            StoredReply::KeyReused => ApplyReply::KeyReused,
+            StoredReply::TooManyKeys => ApplyReply::TooManyKeys,
+            StoredReply::Tagged(bytes) => ApplyReply::Tagged(bytes),
+            StoredReply::EarlierFailed => ApplyReply::EarlierFailed,
+        })
+    }
+}
+
+impl From<SessionReply> for StoredReply {
+    fn from(SessionReply { reply, requested, .. }: SessionReply) -> Self {
+        if let Some(digest) = requested {
+            return Self::WithDigest(digest, reply);
+        }
+        match reply {
+            ApplyReply::Response(bytes) => Self::Response(bytes),
+            ApplyReply::NoResponse(cause) => Self::NoResponse(cause),
+            ApplyReply::NotLeader(term) => Self::NotLeader(term),
+            ApplyReply::Expired(index) => Self::Expired(index),
+            ApplyReply::Reused => Self::Reused,
+            ApplyReply::KeyReused => Self::KeyReused,
+            ApplyReply::TooManyKeys => Self::TooManyKeys,
+            ApplyReply::Tagged(bytes) => Self::Tagged(bytes),
+            ApplyReply::EarlierFailed => Self::EarlierFailed,
+        }
+    }
+}
+
+/// Encodes a value by name. If only its names take it beyond `bytes_max`, it is compressed, provided that it fits then.
+///
+/// It never falls back to positions: that would freeze the fields of the type without the application's knowledge.
+pub(crate) fn encode_named<T: Serialize + DeserializeOwned + 'static>(
+    value: &T,
+    by_position: Format,
+    bytes_max: usize,
+) -> Result<Bytes, String> {
+    let named = Encoding::Named.encode(value).map_err(|cause| match Encoding::from(by_position).encode(value) {
+        Ok(_) => format!(
+            "{cause}; its type decodes only by position: let its `Deserialize` read names, or set StateMachine::BY_POSITION"
+        ),
+        Err(_) => cause,
+    })?;
+    if named.len() > bytes_max
+        && by_position.encode(value).is_ok_and(|without_names| without_names.len() <= bytes_max)
+        && let Some(compressed) = compress(&named)
+        && compressed.len() <= bytes_max
+    {
+        return Ok(compressed);
+    }
+    Ok(named)
 }
 
 /// Encodes a value in postcard.

@@ -7,15 +7,16 @@ use std::any::TypeId;
 use std::hash::Hash as _;
 use std::io::{self, Write};
 
-use quorate_codec::{Digest, comparison_digest, ordered_digest};
+use quorate_codec::{Digest, comparison_digest};
 use quorate_host::Host;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use crate::api::verification::DivergenceKind;
-use crate::state::application::command::{Format, unpanicked};
+use crate::state::application::command::Format;
 use crate::state::application::erased::WriteSnapshot;
 use crate::state::application::fingerprint::{mix, mix_bytes, response_digest};
+use crate::state::application::serde_snapshot::for_comparison;
 use crate::state::application::state_machine::StateMachine;
 
 /// The version of the checksums by name. Versions 1 and 2 are those by position, and those of the bytes of a snapshot.
@@ -25,8 +26,14 @@ const RESPONSE_FIELDS: u64 = 0xffff;
 /// The same in the digest of a state.
 const STATE_FIELDS: u64 = 0xff_ffff;
 
-/// Keeps digests with the order of lists apart from those without, in a field that older releases compare too.
-const ORDERED: u32 = 1 << 31;
+/// What is compared of a state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StateDigest {
+    /// Decides whether a member is outvoted. The order of lists does not count here, because a list may stand for a hash table.
+    pub(crate) content: u64,
+    /// The same with that order. `None` if the state is not ordered, or `content` covers the order too.
+    pub(crate) order: Option<u64>,
+}
 
 /// How a program computes its checksums. Members send this back in their queries, and an older release would drop a new field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,18 +68,10 @@ pub(crate) fn response_checksum<S: StateMachine>(response: Option<&S::Response>)
     }
 }
 
-/// The digest of a state with serde's traits.
-pub(crate) fn state_digest(state: &impl Serialize) -> io::Result<u64> {
-    Ok(state_checksum(comparison_digest(state).map_err(io::Error::other)?))
-}
-
-/// The same with the order of its lists.
-pub(crate) fn ordered_state_digest(state: &impl Serialize) -> io::Result<u64> {
-    Ok(state_checksum(ordered_digest(state).map_err(io::Error::other)?))
-}
-
-pub(super) fn state_checksum(digest: Digest) -> u64 {
-    by_name(digest, STATE_FIELDS)
+/// Writes what is compared of a state by name: its digest, and that of its order if it has one.
+pub(super) fn write_digest(digest: Digest, order: Option<u64>, out: &mut dyn Write) -> io::Result<()> {
+    out.write_all(&by_name(digest, STATE_FIELDS).to_le_bytes())?;
+    order.map_or(Ok(()), |order| out.write_all(&order.to_le_bytes()))
 }
 
 fn by_name(digest: Digest, fields: u64) -> u64 {
@@ -94,9 +93,6 @@ impl Schemes {
         // A value that is converted on purpose may keep the names of its fields.
         state.command_version ^=
             S::DROPPED_FIELDS.iter().fold(0, |hash, path| mix_bytes(hash ^ 1, path.as_bytes())) as u32;
-        if S::IS_ORDERED {
-            state.command_version ^= ORDERED;
-        }
         Self {
             responses: if responds_by_position::<S>() { (1, 0) } else { (BY_NAME, program_id::<S>()) },
             state,
@@ -117,7 +113,7 @@ impl Schemes {
                 [self.responses.0, other.responses.0] == [BY_NAME; 2],
                 RESPONSE_FIELDS,
             ),
-            DivergenceKind::State => {
+            DivergenceKind::State | DivergenceKind::Order => {
                 let rest = |scheme| StateScheme { snapshot_version: 0, ..scheme };
                 (
                     self.state == other.state,
@@ -141,19 +137,30 @@ impl StateScheme {
     }
 
     /// Computes the digest of a view, for as long as it `is_wanted`. Blocks.
-    pub(crate) fn digest(self, mut view: WriteSnapshot, is_wanted: &dyn Fn() -> bool) -> Result<u64, String> {
+    pub(crate) fn digest(
+        self,
+        mut view: WriteSnapshot,
+        is_ordered: bool,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<StateDigest, String> {
+        let mut write = |out: &mut dyn Write| {
+            for_comparison(|| view(&mut WhileWanted { out, is_wanted }))?.map_err(|error| error.to_string())
+        };
         if self.is_serde() {
-            let mut digest = [0; 8];
-            unpanicked(|| view(&mut WhileWanted { out: &mut digest.as_mut_slice(), is_wanted }))?
-                .map_err(|error| error.to_string())?;
-            return Ok(u64::from_le_bytes(digest));
+            let mut bytes = Vec::new();
+            write(&mut bytes)?;
+            let mut words = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+            let content = words.next().ok_or("it has no digest")?;
+            return Ok(StateDigest { content, order: words.next() });
         }
-        let counts = (!self.is_canonical).then_some([0; 256]);
-        let mut sink = DigestSink { hash: Xxh3Default::new(), counts };
-        unpanicked(|| view(&mut WhileWanted { out: &mut sink, is_wanted }))?
-            .map_err(|error| error.to_string())?;
-        sink.counts.iter().flatten().for_each(|count| sink.hash.update(&count.to_le_bytes()));
-        Ok(sink.hash.digest())
+
+        let mut sink =
+            DigestSink { hash: Xxh3Default::new(), counts: (!self.is_canonical).then_some([0; 256]) };
+        write(&mut sink)?;
+        let in_order = sink.hash.digest();
+        let Some(counts) = sink.counts else { return Ok(StateDigest { content: in_order, order: None }) };
+        let content = xxh3_64(counts.map(u64::to_le_bytes).as_flattened());
+        Ok(StateDigest { content, order: is_ordered.then_some(in_order) })
     }
 }
 
@@ -176,19 +183,17 @@ impl Write for WhileWanted<'_> {
 
 struct DigestSink {
     hash: Xxh3Default,
-    /// How often each byte occurs, if the order of the bytes does not count. A snapshot may list a hash map in any order.
+    /// How often each byte occurs, unless the snapshot is canonical. Any other may list a hash map in any order.
     counts: Option<[u64; 256]>,
 }
 
 impl Write for DigestSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.counts {
-            None => self.hash.update(bytes),
-            Some(counts) => {
-                for byte in bytes {
-                    if let Some(count) = counts.get_mut(usize::from(*byte)) {
-                        *count += 1;
-                    }
+        self.hash.update(bytes);
+        if let Some(counts) = &mut self.counts {
+            for byte in bytes {
+                if let Some(count) = counts.get_mut(usize::from(*byte)) {
+                    *count += 1;
                 }
             }
         }

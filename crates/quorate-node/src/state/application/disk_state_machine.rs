@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api::time::Time;
 use crate::state::application::command::{Format, LogCommand, SessionReply};
-use crate::state::application::digest::{BY_NAME, state_checksum};
+use crate::state::application::digest::{BY_NAME, write_digest};
 use crate::state::application::erased::{ApplyPoint, answer};
 use crate::state::application::error::StateError;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
@@ -185,12 +185,12 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     const HAS_DIGEST: bool = false;
 
-    /// Calls `check_wanted` often, and ends at its error.
+    /// The digest of the content, and that of the order of its lists if that counts. Calls `check_wanted` often, and ends at its error.
     #[doc(hidden)]
     fn digest(
         _view: &Self::View,
         _check_wanted: &mut dyn FnMut() -> io::Result<()>,
-    ) -> Result<Digest, Failed> {
+    ) -> Result<(Digest, Option<u64>), Failed> {
         Err("this state has no digest".into())
     }
 
@@ -476,8 +476,9 @@ impl<S: DiskStateMachine> Snapshot for Disk<S> {
         if !S::HAS_DIGEST {
             return Self::write_snapshot(frozen, out);
         }
-        let digest = frozen.and_then(|view| S::digest(&view, &mut || out.flush())).map_err(io_error)?;
-        out.write_all(&state_checksum(digest).to_le_bytes())
+        let (digest, order) =
+            frozen.and_then(|view| S::digest(&view, &mut || out.flush())).map_err(io_error)?;
+        write_digest(digest, order, out)
     }
 
     fn write_and_keep(frozen: &Self::Frozen, out: &mut dyn Write) -> Option<io::Result<()>> {

@@ -16,9 +16,8 @@ use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
 use crate::state::application::digest::{Schemes, response_checksum};
 use crate::state::application::error::StateError;
-use crate::state::application::fingerprint::request_digest;
 use crate::state::application::layout::{ValueLayout, defaults_hash, signature};
-use crate::state::application::serde_snapshot::{Scratch, in_memory};
+use crate::state::application::serde_snapshot::{Scratch, for_comparison, in_memory};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::transaction_lock::TransactionLock;
 
@@ -110,9 +109,6 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// The digest of what a client [requested](StateMachine::requested) with a command. `None` if it is not compared.
-    fn requested(&self, command: &LogCommand) -> Option<u64>;
-
     /// Lets a state with serde's traits write its snapshots without a buffer.
     fn set_scratch(&self, _scratch: Arc<Scratch>) {}
 
@@ -141,6 +137,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// How the responses and the state are compared. Callers keep the result.
     fn schemes(&self) -> Schemes {
         Schemes::default()
+    }
+
+    /// See [`StateMachine::IS_ORDERED`].
+    fn is_ordered(&self) -> bool {
+        true
     }
 
     /// Freezes the state, and returns the computation of the digests of its fields.
@@ -340,10 +341,6 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         unpanicked(|| self.read().next_wake()).map_err(|panic| format!("the state machine panicked: {panic}"))
     }
 
-    fn requested(&self, command: &LogCommand) -> Option<u64> {
-        digest_of_request::<S>(&command.decode().ok()?)
-    }
-
     fn set_scratch(&self, scratch: Arc<Scratch>) {
         *self.scratch.lock() = Some(scratch);
     }
@@ -371,9 +368,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_compared(&self) -> WriteSnapshot {
-        let mut frozen = Some(self.read().freeze());
+        let mut frozen = Some(for_comparison(|| self.read().freeze()));
         Box::new(move |out| {
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
+            let frozen = frozen.map_err(io::Error::other)?;
             if S::IS_ORDERED {
                 S::write_compared_in_order(frozen, out)
             } else {
@@ -384,6 +382,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn schemes(&self) -> Schemes {
         Schemes::of::<S>()
+    }
+
+    fn is_ordered(&self) -> bool {
+        S::IS_ORDERED
     }
 
     fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
@@ -437,10 +439,7 @@ pub(crate) fn answer<S: StateMachine>(
     apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, StateError>,
 ) -> Result<SessionReply, StateError> {
     let decoded = if command.is_wake() { None } else { Some(command.decode().map_err(unreadable_command)?) };
-    let requested = match &decoded {
-        Some(decoded) if command.request.is_some() => digest_of_request::<S>(decoded),
-        _ => None,
-    };
+    let requested = command.digested().map(|(digest, _)| digest);
     let defaults = defaults_hash(command);
     let of_command = decoded.as_ref().map_or(0, |decoded| signature(decoded, defaults));
 
@@ -469,8 +468,4 @@ fn unreadable_command(cause: String) -> StateError {
     StateError::unreadable(format!(
         "its command cannot be read: {cause}. If the other members run a newer program, upgrade this node"
     ))
-}
-
-fn digest_of_request<S: StateMachine>(command: &S::Command) -> Option<u64> {
-    unpanicked(|| request_digest(S::requested(command)?).ok()).ok()?
 }

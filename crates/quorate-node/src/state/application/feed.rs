@@ -108,7 +108,7 @@ pub enum FeedError {
     #[error("this node is log-only, and has no events: use a member with a state")]
     #[doc(alias = "witness")]
     LogOnly,
-    /// The node has [stopped serving](crate::Builder::stop_serving_if_diverged).
+    /// The node has [stopped serving](crate::Node::is_serving).
     #[error(
         "the state of this node differs from that of the majority; use another member, and refill this one"
     )]

@@ -16,7 +16,6 @@ const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 const QUICK: u8 = 0;
 const RESPONSE: u8 = 1;
 const KEYED: u8 = 2;
-const REQUEST: u8 = 3;
 
 /// Compares two values of one type within a process. It does not see the order of lists and maps.
 pub(crate) fn quick_digest<T: Serialize>(value: &T) -> Result<u64, String> {
@@ -30,20 +29,12 @@ pub(crate) fn response_digest<T: Serialize>(response: &T) -> u64 {
     DigestSerializer::<RESPONSE>::START.digest(response).unwrap_or(0)
 }
 
-/// The digest of a request with an idempotency key. It is stored, so all versions must compute the same.
+/// The digest of a request with an id or an idempotency key. It is stored, so all versions must compute the same.
 ///
 /// In doubt, two requests differ: an error for a retry is better than a lost command. So names count instead of the positions of variants,
 /// and so does the order of every sequence except a `HashSet`.
 pub(crate) fn keyed_digest<T: Serialize + ?Sized>(value: &T) -> Result<u64, String> {
     DigestSerializer::<KEYED>::START.digest(value).map_err(|error| error.to_string())
-}
-
-/// Compares the commands with one request id. As [`quick_digest`], but the order of a list counts.
-///
-/// Serde describes a `HashSet` and a `Vec` alike, so only the name of the type tells them apart. In doubt, the order does not count: that
-/// can miss a reused id, but rejects no retry.
-pub(crate) fn request_digest<T: Serialize>(value: &T) -> Result<u64, String> {
-    DigestSerializer::<REQUEST>::START.digest(value).map_err(|error| error.to_string())
 }
 
 /// The name of a type without its path, its parameters, and the pointers around it. Stored values of [`keyed_digest`] depend on it.
@@ -54,10 +45,6 @@ fn short_name(type_name: &str) -> &str {
     names.find(|name| !matches!(*name, "Box" | "Arc" | "Rc")).unwrap_or_default()
 }
 
-fn is_list(name: &str) -> bool {
-    matches!(name, "Vec" | "VecDeque" | "LinkedList" | "SmallVec" | "Vector" | "GenericVector")
-}
-
 type Error = serde::de::value::Error;
 
 #[derive(Clone, Copy)]
@@ -65,10 +52,8 @@ struct DigestSerializer<const MODE: u8> {
     depth: usize,
     /// The digest of the values before this one.
     hash: u64,
-    /// The Rust type of the value, in the modes `KEYED` and `REQUEST`.
+    /// The Rust type of the value, in the mode `KEYED`.
     type_name: &'static str,
-    /// Whether an outer value was converted (`serde(into)`), so that a list may stand for a hash map.
-    is_converted: bool,
 }
 
 #[inline]
@@ -87,7 +72,7 @@ pub(crate) fn mix_bytes(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 impl<const MODE: u8> DigestSerializer<MODE> {
-    const START: Self = Self { depth: 0, hash: FACTOR, type_name: "", is_converted: false };
+    const START: Self = Self { depth: 0, hash: FACTOR, type_name: "" };
 
     fn after(self, hash: u64) -> Self {
         Self { hash, ..self }
@@ -103,26 +88,11 @@ impl<const MODE: u8> DigestSerializer<MODE> {
     }
 
     fn digest<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
-        value.serialize(if matches!(MODE, KEYED | REQUEST) {
+        value.serialize(if MODE == KEYED {
             Self { type_name: std::any::type_name::<T>(), ..self }
         } else {
             self
         })
-    }
-
-    /// For a struct or an enum with this name.
-    fn named(self, name: &str) -> Self {
-        // Most types have no parameters, and parsing their names is slow.
-        let is_plain = || self.type_name.strip_suffix(name).is_some_and(|path| path.ends_with(':'));
-        if MODE != REQUEST || is_plain() { self } else { self.container(|own| own == name) }
-    }
-
-    /// Notes a conversion if the Rust type is not the container that serde describes.
-    fn container(self, has_name: impl FnOnce(&str) -> bool) -> Self {
-        Self {
-            is_converted: MODE == REQUEST && (self.is_converted || !has_name(short_name(self.type_name))),
-            ..self
-        }
     }
 
     /// Identifies a variant or a type of number.
@@ -225,65 +195,61 @@ impl<const MODE: u8> Serializer for DigestSerializer<MODE> {
         Ok(mix(self.kind(6), self.tag(index, variant)))
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Result<u64, Error> {
-        self.named(name).inner()?.digest(value)
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<u64, Error> {
+        self.inner()?.digest(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        name: &str,
+        _: &str,
         index: u32,
         variant: &str,
         value: &T,
     ) -> Result<u64, Error> {
-        self.named(name).inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
+        self.inner()?.after(mix(self.kind(7), self.tag(index, variant))).digest(value)
     }
 
     fn serialize_seq(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
         Ok(CompoundDigest {
-            is_ordered: match MODE {
-                KEYED => !short_name(self.type_name).ends_with("HashSet"),
-                REQUEST => !self.is_converted && is_list(short_name(self.type_name)),
-                _ => false,
-            },
-            ..self.container(|name| is_list(name) || name.ends_with("Set")).parts(self.kind(8))?
+            is_ordered: MODE == KEYED && !short_name(self.type_name).ends_with("HashSet"),
+            ..self.parts(self.kind(8))?
         })
     }
 
     fn serialize_tuple(self, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.container(|_| self.type_name.contains(['(', '['])).parts(self.kind(9))
+        self.parts(self.kind(9))
     }
 
-    fn serialize_tuple_struct(self, name: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.named(name).parts(self.kind(9))
+    fn serialize_tuple_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(9))
     }
 
     fn serialize_tuple_variant(
         self,
-        name: &str,
+        _: &str,
         index: u32,
         variant: &str,
         _length: usize,
     ) -> Result<CompoundDigest<MODE>, Error> {
-        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
+        self.parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn serialize_map(self, _length: Option<usize>) -> Result<CompoundDigest<MODE>, Error> {
-        self.container(|name| name.ends_with("Map")).parts(self.kind(11))
+        self.parts(self.kind(11))
     }
 
-    fn serialize_struct(self, name: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
-        self.named(name).parts(self.kind(9))
+    fn serialize_struct(self, _: &str, _length: usize) -> Result<CompoundDigest<MODE>, Error> {
+        self.parts(self.kind(9))
     }
 
     fn serialize_struct_variant(
         self,
-        name: &str,
+        _: &str,
         index: u32,
         variant: &str,
         _length: usize,
     ) -> Result<CompoundDigest<MODE>, Error> {
-        self.named(name).parts(mix(self.kind(10), self.tag(index, variant)))
+        self.parts(mix(self.kind(10), self.tag(index, variant)))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -307,9 +273,7 @@ impl<const MODE: u8> CompoundDigest<MODE> {
         let hash = match MODE {
             KEYED => mix_bytes(self.hash, name.as_bytes()),
             // Two untagged variants may differ only in their names. The compiler can reduce a name to a constant here.
-            QUICK | REQUEST => {
-                self.hash ^ name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte))
-            }
+            QUICK => self.hash ^ name.bytes().fold(0, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(byte)),
             _ => self.hash,
         };
         self.hash = self.inner.after(hash).digest(value)?;

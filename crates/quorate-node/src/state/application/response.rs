@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::error::{NotAccepted, ProposeError};
-use crate::state::application::command::{ApplyReply, Encoding, Format, decode, unpanicked};
+use crate::state::application::command::{ApplyReply, Encoding, Format, decode, encode_named, unpanicked};
 use crate::state::application::fingerprint::quick_digest;
 use crate::state::application::state_machine::StateMachine;
 
@@ -23,6 +23,7 @@ const REPLY_OVERHEAD: usize = 40;
 /// The tag of a text that says why there is no response.
 const TAG_FAILED: u8 = 0;
 /// The tag of postcard after a digest of the value with its names. A caller whose type has other positions notices that.
+/// Only stored replies of releases up to 0.1.5 have it.
 const TAG_BY_POSITION: u8 = 4;
 
 /// Replaces each byte of a response by position that may be misread. Another program may keep that response, and count its size.
@@ -77,10 +78,10 @@ impl ApplyReply {
     pub(crate) fn of<T: Serialize + DeserializeOwned + 'static>(
         response: &T,
         encoding: Encoding,
-        fallback: Format,
+        by_position: Format,
     ) -> Self {
         let Some(format) = encoding.released() else {
-            return tagged_with_fallback(response, fallback).map_or_else(Self::failed, Self::Tagged);
+            return tagged(response, by_position).map_or_else(Self::failed, Self::Tagged);
         };
         let bytes = match unpanicked(|| format.encode(response)).unwrap_or_else(Err) {
             Ok(bytes) => bytes,
@@ -130,6 +131,7 @@ impl ApplyReply {
             Self::Reused => Err(NotAccepted::Reused.into()),
             Self::KeyReused => Err(NotAccepted::KeyReused.into()),
             Self::TooManyKeys => Err(NotAccepted::TooManyKeys.into()),
+            Self::EarlierFailed => Err(NotAccepted::EarlierFailed.into()),
         }
     }
 
@@ -186,35 +188,13 @@ fn is_withheld(cause: &str) -> bool {
     !cause.is_empty() && cause.trim_start_matches(WITHHELD).is_empty()
 }
 
-/// Encodes a response by name, unless only `fallback` holds it: some types decode only by position, and a response may be
-/// too large with its names. A caller with another type notices that; see [`TAG_BY_POSITION`].
-fn tagged_with_fallback<T: Serialize + DeserializeOwned + 'static>(
-    response: &T,
-    fallback: Format,
-) -> Result<Bytes, String> {
-    let named = tagged(response, Encoding::Named);
-    let named_bytes = named.as_ref().map_or(usize::MAX, Bytes::len);
-    if named_bytes <= RESPONSE_BYTES_MAX {
-        return named;
-    }
-    match tagged(response, fallback.into()) {
-        Ok(released) if released.len() < named_bytes => Ok(released),
-        _ => named,
-    }
-}
-
 fn tagged<T: Serialize + DeserializeOwned + 'static>(
     response: &T,
-    encoding: Encoding,
+    by_position: Format,
 ) -> Result<Bytes, String> {
-    let encode = || {
-        let bytes = encoding.encode(response)?;
-        Ok(Bytes::from(match encoding {
-            Encoding::Postcard => [&[TAG_BY_POSITION][..], &digest(response)?, &bytes].concat(),
-            _ => [&[encoding.number()][..], &bytes].concat(),
-        }))
-    };
-    unpanicked(encode).unwrap_or_else(Err)
+    let tag = [Encoding::Named.number()];
+    let bytes = unpanicked(|| encode_named(response, by_position, RESPONSE_BYTES_MAX - tag.len()))??;
+    Ok([&tag[..], &bytes].concat().into())
 }
 
 fn digest<T: Serialize>(value: &T) -> Result<[u8; 8], String> {
@@ -255,14 +235,15 @@ mod tests {
     }
 
     #[test]
-    fn a_fallback_by_position_is_not_misread() {
+    fn a_stored_response_by_position_is_not_misread() {
         #[derive(Debug, Serialize, Deserialize)]
         enum Swapped {
             Err(u8),
             Ok(u8),
         }
         let written = Ok::<u8, u8>(1);
-        let response = EncodedResponse::tagged(tagged(&written, Encoding::Postcard).unwrap());
+        let stored = [&[TAG_BY_POSITION][..], &digest(&written).unwrap(), &[0, 1]].concat();
+        let response = EncodedResponse::tagged(stored.into());
         assert_eq!(response.decode(Encoding::Json), Ok(written));
         assert!(response.decode::<Swapped>(Encoding::Json).unwrap_err().contains("other names or positions"));
     }

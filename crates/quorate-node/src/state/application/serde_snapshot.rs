@@ -8,7 +8,7 @@
 
 mod borrowing;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use self::borrowing::{BorrowingJson, JsonContext, PostcardInput, UntypedValues};
 use crate::api::error::UNSAVABLE;
-use crate::state::application::command::{Encoding, invalid};
+use crate::state::application::command::{Encoding, invalid, unpanicked};
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::{read_checked, write_checked};
 
@@ -42,9 +42,20 @@ struct Layout {
 pub(crate) enum StateWriter {
     /// A node, which always writes a header.
     Node,
-    /// The application, by a call of `write_snapshot`. It gets a layout without a header if one holds the state. Members may compare these
-    /// bytes, as a part of a larger state, so they must be the same as in the previous release.
+    /// The application, by a call of `write_snapshot`. It gets JSON without a header if that holds the state. Members may compare these
+    /// bytes, as a part of a larger state, and a header has a sample that depends on the order of hash maps.
     Application,
+}
+
+impl StateWriter {
+    fn may_write(self, layout: Layout) -> bool {
+        layout.has_header
+            || self == Self::Application && (layout.encoding == Encoding::Json || IS_COMPARING.get())
+    }
+}
+
+thread_local! {
+    static IS_COMPARING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A writer takes the first of its layouts that holds the state. The last two are for types that do not decode from the named encoding.
@@ -55,6 +66,17 @@ const LAYOUTS: [Layout; 5] = [
     Layout { number: 4, encoding: Encoding::Json, has_header: true },
     Layout { number: 5, encoding: Encoding::Postcard, has_header: true },
 ];
+
+/// Runs code of the application whose snapshots are only compared, and never read.
+///
+/// Its calls of `write_snapshot` then write postcard without a header if JSON cannot hold a state. A stored snapshot must not have that
+/// layout, because a program with reordered fields would misread it.
+pub(crate) fn for_comparison<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    let before = IS_COMPARING.replace(true);
+    let result = unpanicked(run);
+    IS_COMPARING.set(before);
+    result
+}
 
 /// Whether a snapshot has failed because of its temporary file, which the caller must not blame on the state machine.
 pub(crate) fn is_scratch_error(error: &io::Error) -> bool {
@@ -150,11 +172,10 @@ fn write_first_layout(
         read_checked(first, |input| encoded.and_then(|()| check(encoding, input)).map(|()| second))
     };
     let mut cause = String::new();
-    for layout in LAYOUTS.into_iter().filter(|layout| layout.has_header || writer == StateWriter::Application)
-    {
+    for layout in LAYOUTS.into_iter().filter(|layout| writer.may_write(*layout)) {
         match attempt(layout.encoding).map_err(|error| StateError::of_file(error).into_io())? {
             Ok(mut bytes) => {
-                if layout.encoding == Encoding::Postcard && writer == StateWriter::Node {
+                if layout.encoding == Encoding::Postcard && layout.has_header {
                     tracing::warn!(
                         cause,
                         "saving the state by position: its fields cannot be added or reordered"

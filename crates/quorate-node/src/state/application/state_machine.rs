@@ -5,13 +5,13 @@
 
 use std::io;
 
-use quorate_codec::Outline;
+use quorate_codec::{Outline, comparison_digest, ordered_digest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::Time;
 use crate::state::application::command::Format;
-use crate::state::application::digest::{BY_NAME, ordered_state_digest, program_id, state_digest};
+use crate::state::application::digest::{BY_NAME, program_id, write_digest};
 use crate::state::application::layout::ValueLayout;
 use crate::state::application::serde_snapshot::{self, Scratch};
 
@@ -71,8 +71,9 @@ use crate::state::application::serde_snapshot::{self, Scratch};
 ///
 /// Only a named field can be added: a longer tuple is refused, and so is a unit variant that gets fields.
 ///
-/// Do not change a default. The node starts, but reads the new default from data that lacks the field, because the data is older or the field
-/// was skipped. Only the comparison of states finds that, and raises the alarm [`diverged`](crate::docs::divergence).
+/// Do not change a default. If older commands lack that field, the program is refused. The default of a field of the state, or of one that
+/// `skip_serializing_if` leaves out, is stored nowhere. There, only the comparison of states finds the change, and raises the alarm
+/// [`diverged`](crate::docs::divergence).
 ///
 /// Do not add a field beside a flattened map. If a client uses its name as a key, the upgraded members stop at that command. Only the
 /// encoding by name tells a key from a field: with [`Format::Json`] and data by position, those members read the key as the field.
@@ -89,7 +90,7 @@ use crate::state::application::serde_snapshot::{self, Scratch};
 /// needs [`accept_command_type`](crate::Builder::accept_command_type).
 ///
 /// A command that exceeds [the limit](crate::Builder::command_bytes_max) only because of its names is compressed. If
-/// it is still too large, it is stored by position.
+/// it is still too large, it is refused. So is a command whose type decodes only by position, unless you set `BY_POSITION`.
 ///
 /// # Example
 ///
@@ -144,13 +145,13 @@ pub trait StateMachine: Snapshot {
     /// The former program reads the new snapshots only if it has a default for the field.
     const DROPPED_FIELDS: &'static [&'static str] = &[];
 
-    /// Whether each list in the state has the same order on all members. If so, members [compare](crate::docs::divergence) that order too.
+    /// Whether each list in the state has the same order on all members. By default it has, and members [compare](crate::docs::divergence)
+    /// that order. If only the order differs, they raise an alarm, and go on serving.
     ///
-    /// Set this unless your own serde code, or a set from another crate, writes a hash table as a list. Maps, `HashSet` and `BinaryHeap`
-    /// are always compared without their order. By default, lists are too, so members with differently ordered queues raise no alarm.
-    ///
-    /// This is for a state with serde's traits. If you implement [`Snapshot`], set [`Snapshot::IS_CANONICAL`] instead.
-    const IS_ORDERED: bool = false;
+    /// Set it to `false` if your own serde code, a set from another crate, or your own [`Snapshot`] writes a hash table as a list. Members
+    /// with differently ordered queues then raise no alarm either. Maps, `HashSet` and `BinaryHeap` of a state with serde's traits are
+    /// always compared without their order.
+    const IS_ORDERED: bool = true;
 
     /// The newest version of [`Command`](Self::Command) that this program reads. Raise it by one if an old program
     /// would apply a new command differently; see [above](Self#changing-the-types-later).
@@ -273,16 +274,12 @@ pub trait StateMachine: Snapshot {
         None
     }
 
-    /// What a remote client asks for with a command, to detect a request id that a client uses for two commands. The second
+    /// What a remote client asks for with a command, to detect a request id or a key that it uses for two commands. The second
     /// one is then rejected with [`NotAccepted::Reused`](crate::errors::NotAccepted::Reused), instead of answered with the response
     /// to the first one.
     ///
     /// By default, the whole command is compared. All copies of a request must ask for the same. So if your server adds something that
     /// can differ between copies, such as a time, return only the part that the client has given, or `None` to compare nothing.
-    ///
-    /// For request ids, this finds most mistakes, but not all: snapshots and states on disk do not hold what was asked for. A leader
-    /// that loaded the first request from one answers the second with the old response. Nor does the order within a set or a converted type count.
-    /// The comparison for an [idempotency key](crate::Node::propose_with_key) has neither gap.
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)
     }
@@ -309,7 +306,7 @@ pub trait StateMachine: Snapshot {
 /// The decoder buffers one string at a time. It also keeps each string that a `Deserialize` may borrow: those of types other than
 /// `String`, and within `flatten`, `untagged` and `tag`. The sessions and keys of clients are encoded in one buffer.
 ///
-/// Your own calls of `write_snapshot` write JSON, or postcard if JSON cannot hold the state. Your own calls of `read_snapshot` refuse
+/// Your own calls of `write_snapshot` write JSON, or the named encoding if JSON cannot hold the state. Your own calls of `read_snapshot` refuse
 /// each loss; to drop a field there, call [`read_snapshot_dropping`](Self::read_snapshot_dropping).
 ///
 /// If a panic ends your process, see [`allow_trials`](crate::allow_trials).
@@ -436,7 +433,8 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
 
     /// Whether [`write_compared`](Self::write_compared) gives equal states equal bytes, in the same order.
     ///
-    /// By default, the order of the bytes is ignored, so a snapshot may list a hash map. That misses values that have changed places.
+    /// If so, a member whose values have only changed places is outvoted. By default, the snapshot may list a hash map, so that member
+    /// only raises the alarm for [another order](StateMachine::IS_ORDERED).
     const IS_CANONICAL: bool = false;
 
     /// The version of these bytes. Change it with their format: states are compared only if this and the
@@ -481,11 +479,12 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_compared(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        out.write_all(&state_digest(&frozen)?.to_le_bytes())
+        write_digest(comparison_digest(&frozen).map_err(io::Error::other)?, None, out)
     }
 
     fn write_compared_in_order(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
-        out.write_all(&ordered_state_digest(&frozen)?.to_le_bytes())
+        let (digest, order) = ordered_digest(&frozen).map_err(io::Error::other)?;
+        write_digest(digest, Some(order), out)
     }
 
     fn freeze(&self) -> S {

@@ -21,9 +21,10 @@ use tokio::sync::oneshot;
 
 use self::responses::ResponseSums;
 use crate::api::error::StopReason;
+use crate::api::member::NodeId;
 use crate::api::verification::DivergenceKind;
 use crate::state::application::command::{LogCommand, SessionReply, unpanicked};
-use crate::state::application::digest::Schemes;
+use crate::state::application::digest::{Schemes, StateDigest};
 use crate::state::application::disk_state_machine::ApplyCommand;
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::error::StateError;
@@ -91,6 +92,8 @@ pub(crate) struct AuditRecord {
     earlier: Option<Box<Checkpoint>>,
     /// What the replay has first computed differently, and at which index.
     pub(crate) replay_mismatch: Option<(DivergenceKind, u64)>,
+    /// Set while only the order of a list is known to differ. It has no effect but the alarm.
+    pub(crate) order_difference: Option<OrderDifference>,
     /// The end after the last command or snapshot that has changed the state in this process.
     pub(crate) changed: u64,
     /// The ends up to which the responses and the state were compared.
@@ -114,12 +117,20 @@ pub(crate) struct AuditRecord {
     pub(crate) is_checkpoint_wrong: bool,
 }
 
+/// A state has the same content as another one, but not in the same order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OrderDifference {
+    pub(crate) index: u64,
+    /// The members with another order. Empty if the replica had another order before its restart.
+    pub(crate) differs_from: Vec<NodeId>,
+}
+
 /// What a replica had computed when its node stopped, or shortly before a crash.
 ///
 /// Comparing members is not enough. If all restart with a changed `apply`, or there is only one, they replay the log to the same wrong
 /// state, and agree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Checkpoint<Fields = Option<Outline>> {
+pub(crate) struct Checkpoint<Fields = Option<Outline>, Order = Option<u64>> {
     pub(crate) schemes: Schemes,
     pub(crate) responses: ResponseSums,
     /// The digest of the state after the last of these entries.
@@ -130,14 +141,45 @@ pub(crate) struct Checkpoint<Fields = Option<Outline>> {
     pub(crate) is_final: bool,
     /// What a later replay has computed differently. Once a snapshot covers it, no replay could find it again.
     mismatch: Option<(DivergenceKind, u64)>,
+    /// The digest of the order of that state.
+    pub(crate) order: Order,
 }
 
 /// A checkpoint of 0.1.3. No later release computes its digests of fields.
-pub(crate) type OldCheckpoint = Checkpoint<BTreeMap<u64, u32>>;
+pub(crate) type CheckpointV1 = Checkpoint<BTreeMap<u64, u32>, ()>;
+/// A checkpoint of 0.1.4 or 0.1.5.
+pub(crate) type CheckpointV2 = Checkpoint<Option<Outline>, ()>;
 
-impl From<OldCheckpoint> for Checkpoint {
-    fn from(Checkpoint { schemes, responses, state, is_final, mismatch, .. }: OldCheckpoint) -> Self {
-        Self { schemes, responses, state, fields: None, is_final, mismatch }
+impl From<CheckpointV1> for Checkpoint {
+    fn from(Checkpoint { schemes, responses, state, is_final, mismatch, .. }: CheckpointV1) -> Self {
+        Self { schemes, responses, state, fields: None, is_final, mismatch, order: None }
+    }
+}
+
+impl From<CheckpointV2> for Checkpoint {
+    fn from(Checkpoint { schemes, responses, state, fields, is_final, mismatch, .. }: CheckpointV2) -> Self {
+        Self { schemes, responses, state, fields, is_final, mismatch, order: None }
+    }
+}
+
+/// How a state compares with that of a [`Checkpoint`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StateComparison {
+    Same,
+    Differs(DivergenceKind),
+    Unknown,
+}
+
+impl StateComparison {
+    /// Compares two digests of one scheme.
+    pub(crate) fn of(before: StateDigest, now: StateDigest) -> Self {
+        if before.content != now.content {
+            Self::Differs(DivergenceKind::State)
+        } else if before.order.zip(now.order).is_some_and(|(before, now)| before != now) {
+            Self::Differs(DivergenceKind::Order)
+        } else {
+            Self::Same
+        }
     }
 }
 
@@ -193,6 +235,11 @@ impl Checkpoint {
 }
 
 impl AuditRecord {
+    /// Whether other members have the same state in another order.
+    pub(crate) fn has_disputed_order(&self) -> bool {
+        self.order_difference.as_ref().is_some_and(|difference| !difference.differs_from.is_empty())
+    }
+
     /// Whether the checkpoint of an earlier run is still to be confirmed.
     pub(crate) fn awaits_replay(&self) -> bool {
         self.earlier.is_some()
@@ -250,28 +297,48 @@ impl dyn Audited {
             (!gate.is_torn && with_fields).then(|| unpanicked(|| self.application().freeze_fields()));
         drop(gate);
         let schemes = self.schemes();
-        let state = view.and_then(|view| schemes.state.digest(view.ok()?, &|| true).ok());
+        let digest = view.and_then(|view| self.digest_of(view.ok()?, &|| true).ok());
+        let state = digest.map(|digest| digest.content);
+        let order = digest.and_then(|digest| digest.order);
         let fields = fields.and_then(|fields| unpanicked(fields.ok()?).ok()?);
-        Checkpoint { schemes, responses, state, fields, is_final: false, mismatch: None }
+        Checkpoint { schemes, responses, state, fields, is_final: false, mismatch: None, order }
     }
 
     /// The digest of a state that does not change during the call. Blocks.
-    pub(crate) fn digest(&self) -> Result<u64, String> {
-        self.schemes().state.digest(unpanicked(|| self.view())?, &|| true)
+    pub(crate) fn digest(&self) -> Result<StateDigest, String> {
+        self.digest_of(unpanicked(|| self.view())?, &|| true)
     }
 
-    /// Whether the state is that of a checkpoint, at least in the fields that both have; `None` if that is unknown. Blocks.
-    pub(crate) fn has_state(&self, earlier: &Checkpoint) -> Option<bool> {
-        let (schemes, kind) = (self.schemes(), DivergenceKind::State);
-        let before = earlier.state.filter(|_| schemes.is_comparable(earlier.schemes, kind));
-        before
-            .and_then(|before| schemes.agrees(earlier.schemes, kind, (self.digest().ok()?, before)))
-            .or_else(|| {
-                let before = earlier.fields.as_ref()?;
-                let paths =
-                    before.differences(&unpanicked(|| self.application().freeze_fields()()).ok()??)?;
-                Some(paths.iter().all(|path| is_dropped(path, self.application().dropped_fields())))
-            })
+    /// The digest of a view of this state, for as long as it `is_wanted`. Blocks.
+    pub(crate) fn digest_of(
+        &self,
+        view: WriteSnapshot,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<StateDigest, String> {
+        self.schemes().state.digest(view, self.application().is_ordered(), is_wanted)
+    }
+
+    /// Compares the state with that of a checkpoint, at least in the fields that both have. Blocks.
+    pub(crate) fn compare_state(&self, earlier: &Checkpoint) -> StateComparison {
+        let schemes = self.schemes();
+        if let Some(before) = earlier.state
+            && schemes.is_comparable(earlier.schemes, DivergenceKind::State)
+            && let Ok(now) = self.digest()
+            && schemes.agrees(earlier.schemes, DivergenceKind::State, (now.content, before)).is_some()
+        {
+            return StateComparison::of(StateDigest { content: before, order: earlier.order }, now);
+        }
+
+        let Some(paths) = self.changed_fields(earlier) else { return StateComparison::Unknown };
+        if paths.iter().all(|path| is_dropped(path, self.application().dropped_fields())) {
+            StateComparison::Same
+        } else {
+            StateComparison::Differs(DivergenceKind::State)
+        }
+    }
+
+    fn changed_fields(&self, earlier: &Checkpoint) -> Option<Vec<String>> {
+        earlier.fields.as_ref()?.differences(&unpanicked(|| self.application().freeze_fields()()).ok()??)
     }
 
     fn serve_views(&self, gate: &mut ApplyGate, end: u64) {
@@ -297,13 +364,20 @@ impl dyn Audited {
             return record.found(DivergenceKind::Response, index);
         }
         drop(record);
-        if reached.is_some_and(|earlier| self.has_state(&earlier) == Some(false)) {
-            self.audit().record().found(DivergenceKind::State, end.saturating_sub(1));
-        } else if end >= earlier_end {
-            let mut record = self.audit().record();
-            if record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some()) {
-                (record.is_checkpoint_due, record.is_checkpoint_wrong) = (true, true);
+        let comparison = reached.map(|earlier| self.compare_state(&earlier));
+        let index = end.saturating_sub(1);
+
+        let mut record = self.audit().record();
+        match comparison {
+            Some(StateComparison::Differs(DivergenceKind::Order)) => {
+                record.order_difference = Some(OrderDifference { index, differs_from: Vec::new() });
             }
+            Some(StateComparison::Differs(kind)) => return record.found(kind, index),
+            _ => {}
+        }
+        if end >= earlier_end && record.earlier.take().is_some_and(|earlier| earlier.mismatch.is_some()) {
+            record.is_checkpoint_due = true;
+            record.is_checkpoint_wrong = true;
         }
     }
 }
@@ -385,6 +459,7 @@ impl<'a> Applying<'a> {
             (self.replica.audit().record(), last.map_or(0, |last| last.saturating_add(1)));
         record.responses = ResponseSums::starting_at(end);
         record.loads += 1;
+        record.order_difference = None;
         (record.changed, record.state_compared, record.verified_at) = (end, 0, None);
         record.forget_replay_mismatch();
         record.recall_mismatch();

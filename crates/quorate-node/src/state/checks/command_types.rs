@@ -35,6 +35,8 @@ use crate::state::records::idempotency::IdempotencyTable;
 /// Maximum size of all examples in JSON, and of one, in bytes. Further names get no example.
 const EXAMPLES_BYTES_MAX: usize = 1024 * 1024;
 const EXAMPLE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of the examples that are kept with their defaults too, in bytes.
+const COMPLETED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum examples for the tags and flattened names of one parent, which may be data.
 const OPEN_EXAMPLES_MAX: usize = 256;
 /// Size of the table of known signatures.
@@ -182,6 +184,8 @@ impl ProgramCommands {
             false
         });
 
+        causes.extend(self.renew_defaults(record, &is_needed));
+
         // A code names its cause, so an option that is left in a configuration does not accept the next mistake.
         let is_accepted =
             |code: String| self.accepted.iter().flat_map(|all| all.split(',')).any(|it| it == code);
@@ -196,6 +200,36 @@ impl ProgramCommands {
             .first()
             .inspect(|cause| tracing::warn!(cause, "accepting a command type that would be refused"));
         Ok(())
+    }
+
+    /// Records the defaults of this program in place of the former ones. Returns how they differ, in the examples that are needed.
+    fn renew_defaults(
+        &self,
+        record: &mut TypeRecord,
+        is_needed: impl Fn(&Example, &Mismatch) -> bool,
+    ) -> Vec<String> {
+        let former = std::mem::take(&mut record.completed);
+        let mut causes = Vec::new();
+        let mut bytes = 0;
+        for example in record.examples.iter().filter(|example| !example.is_response) {
+            if let Some(completed) = former.get(&example.id())
+                && let Err(cause) = self.command.check_defaults(example, completed)
+            {
+                let cause = format!(
+                    "an older command lacks a field whose default has changed ({cause}); restore that default, and give new commands \
+                     their value explicitly"
+                );
+                let mismatch = Mismatch { cause, misread_as: None };
+                causes.extend(is_needed(example, &mismatch).then_some(mismatch.cause));
+            }
+            if let Some(completed) = self.command.complete(example) {
+                bytes += completed.len();
+                if bytes <= COMPLETED_BYTES_MAX {
+                    record.completed.insert(example.id(), completed);
+                }
+            }
+        }
+        causes
     }
 
     fn check_example(&self, example: &Example) -> Result<(), Mismatch> {
@@ -377,6 +411,7 @@ impl CommandTypes {
             known.raise_version(theirs.applied_version);
             theirs.examples.into_iter().for_each(|example| _ = known.add(example));
             let record = &mut known.record;
+            record.completed.append(&mut theirs.completed);
             if record.released.is_none() && theirs.released.is_some() {
                 (record.released, record.ignores_released) = (theirs.released, theirs.ignores_released);
                 known.changes += 1;

@@ -1,7 +1,6 @@
 //! The replicas of this node that differ from those of other members. `verify.rs` decides that; alarms, reads and proposals look it up.
 
 use std::collections::BTreeMap;
-use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::rt::nonpoison::Mutex;
@@ -14,31 +13,31 @@ pub(crate) const MAIN: u64 = 0;
 #[derive(Default)]
 pub(crate) struct Divergences {
     by_key: Mutex<BTreeMap<u64, Divergence>>,
-    /// Whether the option `stop_serving_if_diverged` is set.
-    stops_serving: AtomicBool,
+    /// Whether the map may have an entry. Each read asks, and should take no lock.
+    is_used: AtomicBool,
 }
 
 impl Divergences {
-    /// Sets the option, and the divergences that a start has read from the file `diverged`.
-    pub(crate) fn load(&self, stored: BTreeMap<u64, Divergence>, stops_serving: bool) {
-        *self.lock() = stored;
-        self.stops_serving.store(stops_serving, Ordering::Relaxed);
+    pub(crate) fn insert(&self, key: u64, divergence: Divergence) {
+        self.is_used.store(true, Ordering::Release);
+        self.by_key.lock().insert(key, divergence);
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Divergence>> {
-        self.by_key.lock()
+    pub(crate) fn remove(&self, key: u64) {
+        self.by_key.lock().remove(&key);
     }
 
-    pub(crate) fn is_outvoted(&self, key: u64) -> bool {
-        self.lock().get(&key).is_some_and(|divergence| divergence.is_outvoted)
+    pub(crate) fn get(&self, key: u64) -> Option<Divergence> {
+        self.by_key.lock().get(&key).cloned()
     }
 
-    pub(crate) fn stops_serving(&self) -> bool {
-        self.stops_serving.load(Ordering::Relaxed)
+    pub(crate) fn all(&self) -> BTreeMap<u64, Divergence> {
+        self.by_key.lock().clone()
     }
 
-    /// Whether a replica may serve callers; see [`Builder::stop_serving_if_diverged`](crate::Builder::stop_serving_if_diverged).
+    /// Whether a replica may serve callers and send snapshots: no majority has outvoted it.
     pub(crate) fn serves(&self, key: u64) -> bool {
-        !(self.stops_serving() && self.is_outvoted(key))
+        !self.is_used.load(Ordering::Acquire)
+            || self.by_key.lock().get(&key).is_none_or(|found| !found.is_outvoted)
     }
 }

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use quorate::sessions::{Lookup, RequestId, Sessions};
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
-use crate::state::application::erased::UntypedStateMachine;
+use crate::state::application::state_machine::StateMachine;
+use crate::state::records::idempotency::{is_same_request, request_digest};
 
 /// Maximum number of sessions for which [`ClientSessions::check`] reads the whole table.
 const CHECKED_SESSIONS_MAX: usize = 32;
@@ -114,6 +116,20 @@ impl Serialize for ClientSessions {
     }
 }
 
+/// The digest that the session of a remote client keeps of its request, to refuse another command with the same id.
+///
+/// The proposer computes it, so that members with different programs store the same.
+pub(crate) fn digest_for_session<S: StateMachine>(
+    id: Option<RequestId>,
+    command: &S::Command,
+    version: ClusterVersion,
+) -> Result<Option<u64>, String> {
+    if id.is_none() || version < ClusterVersion::V6 {
+        return Ok(None);
+    }
+    request_digest::<S>(std::slice::from_ref(command)).map(Some)
+}
+
 /// The reply to a request that must not be applied: a duplicate, or an expired one. `None` if it is new.
 pub(crate) fn known_reply(
     sessions: &mut ClientSessions,
@@ -159,16 +175,10 @@ pub(crate) fn record_reply(
 
 /// The reply to a command whose request id was answered before.
 ///
-/// Only a member that has applied the first request itself has its digest, and can detect a reused id. So the comparison may change
-/// the reply, but never the state.
-pub(crate) fn reply_to_duplicate(
-    application: &dyn UntypedStateMachine,
-    answer: &SessionReply,
-    command: &LogCommand,
-) -> ApplyReply {
-    let is_other = answer
-        .requested
-        .is_some_and(|first| application.requested(command).is_some_and(|this| this != first));
+/// Only the requests of remote clients have digests, from cluster version 6 on. A node never reuses an id of its own.
+pub(crate) fn reply_to_duplicate(answer: &SessionReply, command: &LogCommand) -> ApplyReply {
+    let digests = answer.requested.zip(command.digested());
+    let is_other = digests.is_some_and(|(first, (this, _))| !is_same_request(first, this));
     if is_other { ApplyReply::Reused } else { answer.reply.clone() }
 }
 

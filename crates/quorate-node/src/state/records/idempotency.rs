@@ -18,8 +18,8 @@ use crate::api::alarm::LimitUsage;
 use crate::api::idempotency_key::{IdempotencyKey, KEPT_BYTES_MAX, KEYS_MAX, RETENTION};
 use crate::api::time::Time;
 use crate::state::application::command::{
-    ApplyReply, ENVELOPE_KEYED, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode, decode_first,
-    encode, invalid,
+    ApplyReply, ENVELOPE_KEYED, ENVELOPE_KEYED_NEXT, Encoding, LogCommand, STAMP_BYTES, SessionReply, decode,
+    decode_first, encode, invalid,
 };
 use crate::state::application::disk_state_machine::RaftMetadataChanges;
 use crate::state::application::erased::ApplyPoint;
@@ -30,6 +30,9 @@ use crate::state::records::shared_map::SharedMap;
 /// Maximum number of expired keys that a new one removes, so that the first one after a pause does not stall the others. Like the
 /// limits, it must be the same in all versions.
 const REMOVALS_MAX: usize = 256;
+
+/// The memory that a key takes beside its text and its response, in bytes.
+const KEY_OVERHEAD_BYTES: usize = 400;
 
 /// One client can hold this many times what is still free: alone, three quarters of a limit.
 const SHARE_FACTOR: usize = 3;
@@ -145,6 +148,12 @@ impl IdempotencyTable {
         (usage.keys, usage.bytes)
     }
 
+    /// An estimate of the memory that the keys take, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let (keys, bytes) = self.size();
+        bytes.saturating_add(keys * KEY_OVERHEAD_BYTES) as u64
+    }
+
     /// Whether the table would have more keys after this one: it is new, and removes no expired one.
     pub(crate) fn grows_by(&self, key: &IdempotencyKey, now: Time) -> bool {
         self.0.as_ref().is_none_or(|table| table.by_key.get(key).is_none())
@@ -155,10 +164,15 @@ impl IdempotencyTable {
     pub(crate) fn stored_reply(&self, request: &KeyedRequest, now: Time) -> Option<ApplyReply> {
         let first =
             self.0.as_ref()?.by_key.get(&request.key).filter(|it| it.applied.0 >= oldest_kept(now))?;
-        Some(if request.repeats(&first.request) { first.reply.clone() } else { ApplyReply::KeyReused })
+        Some(if is_same_request(request.digest, first.request.digest) {
+            first.reply.clone()
+        } else {
+            ApplyReply::KeyReused
+        })
     }
 
-    /// Calls `apply`, unless the command has a key that is known, or for which there is no space.
+    /// Calls `apply`, unless the command has a key that is known, or for which there is no space, or would overtake
+    /// the previous command of its batch.
     pub(crate) fn apply_once<E>(
         &mut self,
         at: ApplyPoint,
@@ -174,8 +188,14 @@ impl IdempotencyTable {
             table.by_key.get(&request.key).is_some_and(|first| first.applied.0 < oldest_kept(now));
         table.expire(now, if is_expired { usize::MAX } else { REMOVALS_MAX });
         if let Some(first) = table.by_key.get(&request.key) {
-            let is_same = request.repeats(&first.request);
+            let is_same = is_same_request(request.digest, first.request.digest);
             return Ok(if is_same { first.reply.clone() } else { ApplyReply::KeyReused }.into());
+        }
+        if command.envelope == ENVELOPE_KEYED_NEXT {
+            let previous = IdempotencyKey { part: request.key.part.wrapping_sub(1), ..request.key.clone() };
+            if table.by_key.get(&previous).is_none() {
+                return Ok(ApplyReply::EarlierFailed.into());
+            }
         }
         let (own, all) = table.unexpired(request.key.client, now);
         if is_over_share(own.keys, all.keys, KEYS_MAX) {
@@ -295,7 +315,7 @@ impl KeyIndexes {
     }
 }
 
-/// The [digest](KeyedRequest::digest) of a request. Its exact half covers all fields in their order. The other half outlasts the legal
+/// The digest of a request with a key, or with the id of a remote client. Its exact half covers all fields in their order. The other half outlasts the legal
 /// changes of a type; commands by position have the exact digest there too.
 pub(crate) fn request_digest<S: StateMachine>(commands: &[S::Command]) -> Result<u64, String> {
     let mut exact = 1;
@@ -309,12 +329,11 @@ pub(crate) fn request_digest<S: StateMachine>(commands: &[S::Command]) -> Result
     Ok(by_name.map_or(exact, |by_name| by_name & !EXACT_HALF | exact & EXACT_HALF))
 }
 
-impl KeyedRequest {
-    /// One equal half suffices. An added field changes the exact half, and a new default of an old field changes the other.
-    fn repeats(&self, first: &Self) -> bool {
-        let difference = self.digest ^ first.digest;
-        difference & EXACT_HALF == 0 || difference & !EXACT_HALF == 0
-    }
+/// Compares two results of [`request_digest`]. One equal half suffices: an added field changes the exact half, and a new default of an old
+/// field changes the other.
+pub(crate) fn is_same_request(digest: u64, other: u64) -> bool {
+    let difference = digest ^ other;
+    difference & EXACT_HALF == 0 || difference & !EXACT_HALF == 0
 }
 
 fn is_over_share(own: usize, all: usize, max: usize) -> bool {
@@ -360,9 +379,18 @@ impl LogCommand {
         Ok(Self { envelope: ENVELOPE_KEYED, payload, ..self })
     }
 
+    /// The same command with a key, which is applied only if the previous part of that key is.
+    pub(crate) fn after_previous(self) -> Self {
+        debug_assert_eq!(self.envelope, ENVELOPE_KEYED);
+        Self { envelope: ENVELOPE_KEYED_NEXT, ..self }
+    }
+
     /// The key of the command, if it has one, and the bytes of the application.
     pub(crate) fn keyed(&self) -> Option<(KeyedRequest, &[u8])> {
-        decode_first(self.payload.get(STAMP_BYTES..).filter(|_| self.envelope == ENVELOPE_KEYED)?).ok()
+        if !matches!(self.envelope, ENVELOPE_KEYED | ENVELOPE_KEYED_NEXT) {
+            return None;
+        }
+        decode_first(self.payload.get(STAMP_BYTES..)?).ok()
     }
 }
 

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::Time;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
-    ApplyReply, ENVELOPE_KEYED, ENVELOPE_STAMPED, LogCommand, STAMP_BYTES,
+    ApplyReply, ENVELOPE_KEYED, ENVELOPE_KEYED_NEXT, ENVELOPE_STAMPED, ENVELOPE_STAMPED_DIGESTED, LogCommand,
+    STAMP_BYTES,
 };
 use crate::state::application::erased::ApplyPoint;
 use crate::state::records::idempotency::IdempotencyTable;
@@ -132,8 +133,15 @@ impl LogCommand {
 
     /// The timestamp of the command; `None` if its envelope has none.
     pub(crate) fn stamp(&self) -> Option<Time> {
-        let is_stamped =
-            matches!(self.envelope, ENVELOPE_STAMPED | ENVELOPE_WAKE | ENVELOPE_KEYED | ENVELOPE_KEY_EXPIRY);
+        let is_stamped = matches!(
+            self.envelope,
+            ENVELOPE_STAMPED
+                | ENVELOPE_STAMPED_DIGESTED
+                | ENVELOPE_WAKE
+                | ENVELOPE_KEYED
+                | ENVELOPE_KEYED_NEXT
+                | ENVELOPE_KEY_EXPIRY
+        );
         let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;
         Some(Time::from_millis(u64::from_le_bytes(*stamp)))
     }

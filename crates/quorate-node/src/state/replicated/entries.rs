@@ -88,11 +88,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
         };
 
         let repeat = |first: &_| {
-            if is_awaited {
-                reply_to_duplicate(&*self.application, first, command)
-            } else {
-                ApplyReply::EMPTY
-            }
+            if is_awaited { reply_to_duplicate(first, command) } else { ApplyReply::EMPTY }
         };
         if let Some(reply) = known_reply(&mut self.sessions.lock(), (index, request.id), repeat) {
             return Ok(reply);

@@ -140,7 +140,7 @@ impl AnyClient {
     async fn get(&self, key: &str) -> Result<Option<Value>, Failure> {
         let range: serde_json::Value = match self {
             Self::Server(client) => return Ok(client.get(key, Consistency::Linearizable).await?),
-            Self::Service(client) => client.query(&key).await?,
+            Self::Service(client) => client.query(&key.to_owned()).await?,
         };
         let text = range.pointer("/entries/0/value/text").and_then(|text| text.as_str());
         let revision = range.pointer("/entries/0/revision").and_then(|revision| revision.as_u64());

@@ -64,6 +64,8 @@ pub(crate) struct DividedBackup {
     digest: u64,
     origin: Origin,
     metadata: Bytes,
+    /// The memory that the idempotency keys take in all groups together.
+    key_bytes: u64,
     groups: Vec<(SavedGroup, StateBytes)>,
 }
 
@@ -211,7 +213,12 @@ impl SpooledParts {
         let cluster_id = info.cluster_id.unwrap_or(ClusterId(0));
         let index = info.index;
         let digest = self.ids.into_iter().chain([cluster_id.0 as u64, index, info.bytes]).fold(1, mix);
-        let extras = GroupExtras { time: old.time, ..GroupExtras::default() };
+        // Only the application knows to which group a retry goes, so each group gets all keys.
+        let mut keys = old.keys;
+        let now = old.time.max(keys.time()).max(time_and_date.map(|(time, _)| time));
+        let has_keys = !keys.drop_expired(now.unwrap_or_default());
+        let key_bytes = keys.memory_bytes().saturating_mul(self.parts.len() as u64);
+        let extras = GroupExtras { time: old.time, keys: has_keys.then_some(keys), ..GroupExtras::default() };
         let extras = Bytes::from(extend(Vec::new(), &extras));
 
         let failed = |error: io::Error| BackupError::NotRestored {
@@ -229,7 +236,7 @@ impl SpooledParts {
         groups.sort_by_key(|(group, _)| group.id);
 
         let origin = Origin { cluster_id, catalog_index: index, is_stale: false, time_and_date };
-        Ok(DividedBackup { digest, origin, metadata: old.metadata.bytes, groups })
+        Ok(DividedBackup { digest, origin, metadata: old.metadata.bytes, key_bytes, groups })
     }
 }
 
@@ -260,6 +267,16 @@ impl Importer {
             let existing =
                 backup.groups.iter().filter(|(group, _)| self.client.catalog.plan(group.id).is_some());
             return Ok(Restored { existing: existing.count() as u64, ..Restored::default() });
+        }
+
+        let key_bytes_max = self.client.setup.limits.key_bytes;
+        if backup.key_bytes > key_bytes_max {
+            let cause = format!(
+                "each group needs a copy of its idempotency keys, and these would take {} bytes of memory, more than the {key_bytes_max} \
+                 of `Limits::key_bytes`; raise that limit, or take the backup an hour after the last write with a key",
+                backup.key_bytes
+            );
+            return Err(BackupError::NotRestored { what: "the backup".to_owned(), cause });
         }
 
         self.choose_nodes(&mut backup.groups).await.map_err(failed)?;

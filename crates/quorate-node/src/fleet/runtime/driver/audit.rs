@@ -42,7 +42,7 @@ impl FleetDriver {
                 drop(caller.send(selected.collect()));
             }
             AuditRequest::Sideline(key, caller) => {
-                if self.context.inner.local.state().divergences.is_outvoted(key) {
+                if !self.context.inner.local.state().divergences.serves(key) {
                     self.wake(key, |replica, context| replica.transfer_leadership(context));
                 }
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));

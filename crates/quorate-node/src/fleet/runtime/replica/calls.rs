@@ -103,7 +103,7 @@ impl GroupReplica {
         if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }
-        // Only with `stop_serving_if_diverged`: a verification has outvoted this replica's state, so its responses may be wrong.
+        // A verification has outvoted this replica's state, so its responses may be wrong.
         if !context.serves(self.key()) {
             self.transfer_leadership(context);
             return Some(CallOutcome::NotLeader(None));

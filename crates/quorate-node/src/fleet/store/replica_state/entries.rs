@@ -178,10 +178,10 @@ impl<'a> Change<'a> {
             return Ok(CallOutcome::Rejected(Box::new(error)));
         }
 
-        let application = &*self.state.application;
         let reply = match extras {
-            Some(extras) => extras
-                .apply_once(application, index, command, |at| self.call_application(at, command, apply))?,
+            Some(extras) => {
+                extras.apply_once(index, command, |at| self.call_application(at, command, apply))?
+            }
             None => self.call_application(ApplyPoint { index, time: None }, command, apply)?.reply,
         };
         Ok(reply.into())

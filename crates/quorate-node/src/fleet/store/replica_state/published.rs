@@ -10,7 +10,6 @@ use crate::fleet::model::timer::{GroupTimer, TimerKind};
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::store::deduplication::{NodeUsage, UsageShare};
 use crate::node::subscription::FeedProgress;
-use crate::state::application::command::unpanicked;
 use crate::state::application::error::StateError;
 use crate::state::application::feed::FeedError;
 use crate::state::records::client_sessions::reply_to_duplicate;
@@ -96,9 +95,7 @@ impl ReplicaState {
         }
         let stored = self.header.try_lock().ok().map(|header| header.extras.as_ref()?.stored_reply(&command));
         match stored {
-            Some(Some(first)) => {
-                unpanicked(|| reply_to_duplicate(&*self.application, &first, &command).into()).ok()
-            }
+            Some(Some(first)) => Some(reply_to_duplicate(&first, &command).into()),
             Some(None) if !lags => None,
             _ => Some(CallOutcome::Busy),
         }

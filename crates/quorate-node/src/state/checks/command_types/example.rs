@@ -34,8 +34,8 @@ pub(crate) struct Example {
 pub(super) struct ValueType {
     pub(super) is_response: bool,
     decode: fn(Encoding, &[u8]) -> Result<Box<dyn AnyValue>, String>,
-    /// Checks that JSON and the named encoding give the same value. In JSON, a flattened map also collects fields with their default.
-    check_same: fn(&[u8], &[u8]) -> Result<(), String>,
+    /// Checks that a stored value and one in the named encoding decode to the same value.
+    check_same: fn(Encoding, &[u8], &[u8]) -> Result<(), String>,
     /// The [`signature`] of a value by position.
     pub(super) signature: fn(&[u8]) -> Option<u32>,
 }
@@ -91,9 +91,10 @@ impl ValueType {
         Self {
             is_response,
             decode: |encoding, bytes| Ok(Box::new(encoding.decode::<T>(bytes)?)),
-            check_same: |json, named| {
-                let (json, named) = (Encoding::Json.decode::<T>(json)?, Encoding::Named.decode::<T>(named)?);
-                unpanicked(|| quorate_codec::check_same(&named, &json))?.map_err(|error| error.to_string())
+            check_same: |encoding, stored, named| {
+                let stored = encoding.decode::<T>(stored)?;
+                let named = Encoding::Named.decode::<T>(named)?;
+                unpanicked(|| quorate_codec::check_same(&named, &stored))?.map_err(|error| error.to_string())
             },
             signature: |bytes| {
                 unpanicked(|| Some(signature(&postcard::from_bytes::<T>(bytes).ok()?, None))).ok()?
@@ -148,11 +149,33 @@ impl ValueType {
                 return Err(Mismatch { cause, misread_as: Some(reading.names) });
             }
         }
+        // In JSON, a flattened map also collects fields with their default.
         let [(Encoding::Json, json), (_, named)] = &example.forms[..] else { return Ok(()) };
-        (self.check_same)(json, named).map_err(|error| Mismatch {
+        (self.check_same)(Encoding::Json, json, named).map_err(|error| Mismatch {
             cause: format!("a {noun} cannot be read: {error}"),
             misread_as: None,
         })
+    }
+
+    /// An example with the fields that it lacks, and that this program fills with their defaults. `None` if it lacks none, or if a default
+    /// differs each time.
+    pub(super) fn complete(self, example: &Example) -> Option<Vec<u8>> {
+        let (encoding, bytes) =
+            example.forms.first().filter(|(encoding, _)| *encoding != Encoding::Postcard)?;
+        let completed = self.with(*encoding, bytes, |value| value.encode(Encoding::Named))?;
+        let is_new = example.forms.iter().all(|(_, form)| *form != completed);
+        (is_new && self.check_defaults(example, &completed).is_ok()).then_some(completed)
+    }
+
+    /// Checks that this program gives an example the defaults with which an earlier one has [completed](Self::complete) it. Members replay
+    /// different parts of the log, so with other defaults they would get different states.
+    pub(super) fn check_defaults(self, example: &Example, completed: &[u8]) -> Result<(), String> {
+        // The former program, to which an operator goes back, lacks the added field.
+        if self.read(Encoding::Named, completed).is_err() {
+            return Ok(());
+        }
+        let Some((encoding, bytes)) = example.forms.first() else { return Ok(()) };
+        unpanicked(|| (self.check_same)(*encoding, bytes, completed))?
     }
 
     fn with<R>(
@@ -162,6 +185,12 @@ impl ValueType {
         run: impl FnOnce(&dyn AnyValue) -> Option<R>,
     ) -> Option<R> {
         unpanicked(|| run(&*(self.decode)(encoding, bytes).ok()?)).ok()?
+    }
+}
+
+impl Example {
+    pub(super) fn id(&self) -> u64 {
+        self.forms.first().map_or(0, |(_, bytes)| xxhash_rust::xxh3::xxh3_64(bytes))
     }
 }
 

@@ -31,6 +31,9 @@ pub(crate) struct TypeRecord {
     /// The greatest command version that was applied.
     pub(super) applied_version: u32,
     pub(super) examples: Vec<Example>,
+    /// By [`Example::id`], the examples that lack a field with a default, as the last program has completed them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) completed: BTreeMap<u64, Vec<u8>>,
     /// Includes `node`.
     pub(super) members: BTreeMap<NodeId, MemberProgram>,
     /// The types with which 0.1.3 wrote data of this cluster.

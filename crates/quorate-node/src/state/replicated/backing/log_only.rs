@@ -65,10 +65,6 @@ impl UntypedStateMachine for LogOnly {
         Ok(ApplyReply::EMPTY.into())
     }
 
-    fn requested(&self, _command: &LogCommand) -> Option<u64> {
-        None
-    }
-
     fn freeze(&self) -> WriteSnapshot {
         Box::new(|_| Ok(()))
     }
