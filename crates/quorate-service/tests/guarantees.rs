@@ -211,9 +211,9 @@ async fn types_may_change<S: Ledger>(old: Member<S>) {
 async fn a_large_response_is_whole_or_missing<S: Ledger>(first: Member<S>) {
     let second = first.add_second().await;
     let bytes = RESPONSE_BYTES_MAX - 64;
-    for (way, count) in WAYS.into_iter().zip([1, 1, 1]) {
+    for way in WAYS {
         let receipt = second.propose(way, Some("below"), Command::Report(bytes)).await.unwrap();
-        assert_eq!((receipt.count, receipt.report.len()), (count, bytes));
+        assert_eq!((receipt.count, receipt.report.len()), (1, bytes));
     }
 
     // More than a message between members holds.
@@ -224,7 +224,7 @@ async fn a_large_response_is_whole_or_missing<S: Ledger>(first: Member<S>) {
             missing => assert_refused(missing, "applied, but"),
         }
     }
-    assert_eq!(first.books(Way::Handle).await.unwrap().count, 3);
+    assert_eq!(first.books(Way::Handle).await.unwrap().count, 2);
 }
 
 async fn a_backup_restores_state_and_keys<S: Ledger>(old: Member<S>) {
