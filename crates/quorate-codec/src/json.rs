@@ -12,8 +12,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use self::changes::Changes;
 use self::syntax::{Json, has_same_tokens, tokens};
+use crate::cbor::Scalar;
 use crate::comparison::{Comparison, Trials};
 use crate::tree::{Document, NodeSet};
+use crate::walker::{Content, Observer, Step, Walk, write};
 use crate::{Digest, Error, Result, check_same, digest};
 
 /// The nesting at which `serde_json` refuses to decode.
@@ -47,7 +49,7 @@ pub enum Source {
 /// `serde_json` reads.
 pub fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>> {
     let bytes = serde_json::to_vec(value).map_err(Error::new)?;
-    if may_differ(&bytes) {
+    if is_too_deep(&bytes) || tokens(&bytes).any(|token| token == b"null") && has_false_null(&value)? {
         check_same(value, &serde_json::from_slice(&bytes).map_err(Error::new)?)?;
     }
     Ok(bytes)
@@ -67,12 +69,10 @@ pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8], source: Source) -> 
     Ok(value)
 }
 
-/// Whether a text may stand for another value than the one that was written. `serde_json` writes null for each scalar that it cannot hold.
-fn may_differ(bytes: &[u8]) -> bool {
+fn is_too_deep(bytes: &[u8]) -> bool {
     let mut depth = 0;
     for token in tokens(bytes) {
         match token {
-            b"null" => return true,
             b"[" | b"{" if depth + 1 == DECODED_DEPTH_LIMIT => return true,
             b"[" | b"{" => depth += 1,
             b"]" | b"}" => depth -= 1,
@@ -80,6 +80,28 @@ fn may_differ(bytes: &[u8]) -> bool {
         }
     }
     false
+}
+
+/// Whether the value has a scalar that JSON cannot hold. `serde_json` writes null for it.
+fn has_false_null(value: &dyn Walk) -> Result<bool> {
+    struct Search {
+        is_found: bool,
+    }
+    impl Observer for Search {
+        fn enter(&mut self, _: Step, _: u64, _: usize) {}
+
+        fn leave(&mut self, content: &Content, _: u64, _: &mut Vec<u8>) {
+            self.is_found |= match content {
+                Content::Scalar(Scalar::Null(somes)) => *somes > 0,
+                Content::Scalar(Scalar::Float(number)) => !number.is_finite(),
+                _ => false,
+            };
+        }
+    }
+
+    let mut search = Search { is_found: false };
+    write(value, Some(&mut search))?;
+    Ok(search.is_found)
 }
 
 fn decoded_digest<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<Digest> {
@@ -102,14 +124,13 @@ fn check(
     let is_stored = source == Source::Stored;
     let syntax = if is_stored { &Json::Rounding } else { &Json::Exact };
     let allows_surplus = matches!(source, Source::Request | Source::Query { is_exact: false });
-    let mut changes = Changes::new(&again, allows_surplus);
     again.shrink_to_fit();
+    let mut changes = Changes::new(&again, allows_surplus);
     let comparison = Comparison::new(
         Document::new(bytes, syntax, &[]),
         Document::new(&again, syntax, &[]),
         &mut |node, sent, written| changes.judge(node, sent, written),
     )?;
-    drop(again);
     let suspects = comparison.missing.union(&comparison.changed);
     if suspects.is_empty() {
         return Ok(());

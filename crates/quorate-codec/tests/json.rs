@@ -100,6 +100,8 @@ struct Payment {
     cents: BTreeMap<String, u64>,
     #[serde(alias = "old_by_id")]
     by_id: BTreeMap<Uuid, u64>,
+    #[serde(alias = "old_by_price")]
+    by_price: BTreeMap<Decimal, f64>,
     #[serde(alias = "old_amounts")]
     amounts: BTreeSet<Decimal>,
     #[serde(alias = "old_transfer")]
@@ -147,7 +149,11 @@ fn a_value_that_its_type_would_change_is_refused_with_its_path() {
         ("amounts", "[1, 1.000000000000000001]", "round"),
         ("wide", "9007199254740993", "round"),
         ("wide", "9007199254740999.0", "round"),
+        ("wide", "9.007199254740993e15", "round"),
         ("narrow", "16777217", "round"),
+        ("narrow", "1.23456789e8", "round"),
+        ("amount", r#"".12345678901234567890123456789012""#, "round"),
+        ("by_price", r#"{"100000000000.123456789012345678": 1}"#, "round"),
         ("time", r#""1.2345s""#, "round"),
         ("any", "[20000000000000000001]", "round"),
         ("cents", r#"{"bob": 500, "bob": 7}"#, "repeated"),
@@ -180,6 +186,10 @@ fn an_exact_value_may_have_another_spelling() {
         ("amounts", "[2, 1, 1.0, 0.5]"),
         ("wide", "-0"),
         ("wide", "1E+23"),
+        ("wide", "0.30000000000000004"),
+        ("wide", "9007199254740992"),
+        ("any", &format!("{:?}", Vec::from_iter((1..3000).map(|it| 1.0 / f64::from(it))))),
+        ("by_price", r#"{"+1.50": 0.30000000000000004, "02": 1}"#),
         ("narrow", "0.10"),
         ("time", r#""1.230000s""#),
         ("pair", "[1, 2]"),
@@ -232,6 +242,13 @@ fn a_value_is_encoded_only_if_json_holds_it() {
     let nested = |depth| (0..depth).fold(json!(1), |inner, _| json!([inner]));
     assert_eq!(encode(&(None::<u8>, "null".to_owned(), 0.1_f32)).unwrap(), br#"[null,"null",0.1]"#);
     assert!(encode(&nested(127)).is_ok());
+    #[derive(Serialize, Deserialize)]
+    struct Report {
+        #[serde(skip_deserializing)]
+        total: u8,
+        note: Option<u8>,
+    }
+    assert!([None, Some(1)].iter().all(|note| encode(&Report { total: 1, note: *note }).is_ok()));
 
     assert!(encode(&nested(128)).is_err());
     assert!(encode(&Some(f64::INFINITY)).is_err());

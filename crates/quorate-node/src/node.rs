@@ -210,8 +210,8 @@ impl<S: StateMachine> Node<S> {
     /// a key.
     ///
     /// The batch ends at the first command that is not applied: the later ones get [`NotAccepted::EarlierFailed`]. A retry must have the same
-    /// commands, and continues there. So the commands are applied in their order, however often the batch is sent. A batch must fit the
-    /// limits on proposals in flight, or no retry completes it.
+    /// commands, and continues there. So the commands are applied in their order, however often the batch is sent; this needs cluster
+    /// version 6. A batch must fit the limits on proposals in flight, or no retry completes it.
     ///
     /// # Errors
     ///

@@ -296,15 +296,13 @@ async fn groups_are_compared_while_they_rest_and_refilled_one_by_one() {
     assert_eq!(outvoted(&two.verify(7).await.unwrap()), [leader]);
     assert_contains(alarm_of(wrong.node()), format!("`member refill {leader} --group 7`"));
     fails!(wrong.group(7).read(|_| ()), GroupError::Failed { .. });
-    assert_eq!(
-        (wrong.group(7).propose(Order::Pay(1)).await, wrong.group(8).read(|it| it.balance).await),
-        (Ok(11), Ok(10))
-    );
+    assert_eq!(wrong.group(8).read(|it| it.balance).await, Ok(10));
+    assert_eq!(wrong.group(7).propose(Order::Pay(1)).await, Ok(11));
     let forced: Vec<_> = wrong.force_backup().await.unwrap().collect().await;
     fs::write(place.path("forced"), forced.concat()).unwrap();
     let rescue = Fleet::start(place.builder(7).bootstrap(), |_| <Account>::default()).await.unwrap();
     assert_eq!(rescue.restore(place.path("forced")).await.unwrap().created, 1);
-    assert_eq!(rescue.group(7).read(|it| it.memory.get()).await, Ok(4));
+    assert_eq!(rescue.group(7).read(|it| (it.memory.get(), it.balance)).await, Ok((4, 11)));
     assert_contains(rescue.force_backup().await.err().unwrap(), "no replica of this node is outvoted");
 
     let refilled = two.refill(7, leader).await.unwrap();

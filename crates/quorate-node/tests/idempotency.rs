@@ -122,7 +122,7 @@ async fn a_batch_keeps_its_order_when_it_is_retried() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_batch_is_applied_in_order_before_the_cluster_version_is_raised() {
+async fn a_batch_is_applied_once_before_the_cluster_version_is_raised() {
     let place = Place::new();
     let node = place.start(place.builder(1).bootstrap().hold_cluster_version()).await;
     for _ in 0..2 {

@@ -79,7 +79,7 @@ impl Client {
     }
 
     /// Returns a client that sends this idempotency key with a write. Use it for one write: `client.with_key(id)?.put(key, value)`.
-    /// The write is then applied once, also if another process repeats it within an hour.
+    /// The write is then applied once, also if another process repeats it within an hour. Locks and kept leases are refused.
     ///
     /// # Errors
     ///
@@ -317,7 +317,12 @@ fn check_url(call: &Call<'_>) -> Result<(), ClientError> {
             && form_urlencoded::byte_serialize(text.as_bytes()).map(str::len).sum::<usize>() > QUERY_BYTES_MAX
     };
     let Some((_, key)) = call.query.iter().find(|(_, text)| is_too_long(text)) else { return Ok(()) };
-    let (code, error) = ("invalid_key".to_owned(), KeyError::TooLong { bytes: key.len() }.to_string());
+    Err(refusal("invalid_key", KeyError::TooLong { bytes: key.len() }.to_string()))
+}
+
+/// The error for a request that is not sent.
+fn refusal(code: &str, error: String) -> ClientError {
+    let code = code.to_owned();
     let body = ErrorBody { code, outcome: Outcome::NotAccepted, error, retry_after_ms: None, index: None };
-    Err(ClientError::Refused(body.into()))
+    ClientError::Refused(body.into())
 }

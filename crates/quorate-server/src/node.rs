@@ -218,9 +218,10 @@ impl KeyValueNode {
     ) -> Vec<Result<Response, ProposeError>> {
         let (mut accepted, mut refusals) =
             (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
+        let version = self.node.cluster_version();
         for (id, command) in commands {
             let checked = self.check(&command).await;
-            refusals.push(checked.map(|()| accepted.push((id, command))).err());
+            refusals.push(checked.map(|()| accepted.push((id, for_log(command, version)))).err());
         }
         let mut results =
             either!(&self.typed, node => node.propose_many_for_clients(accepted).await).into_iter();
@@ -237,6 +238,8 @@ impl KeyValueNode {
         for command in &commands {
             self.check(command).await?;
         }
+        let version = self.node.cluster_version();
+        let commands = Vec::from_iter(commands.into_iter().map(|command| for_log(command, version)));
         either!(&self.typed, node => node.propose_many_with_key(key, commands).await)
     }
 

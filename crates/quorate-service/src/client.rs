@@ -255,7 +255,9 @@ impl<S> Client<S> {
         IdempotencyKey::new(None, key).map_err(|error| call::invalid(error.to_string()))?;
         let quoted = format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
         match HeaderValue::try_from(quoted) {
-            Ok(header) if key.is_ascii() => Ok(Self { key: Some(header), ..self.clone() }),
+            Ok(header) if key.bytes().all(|byte| matches!(byte, b' '..=b'~')) => {
+                Ok(Self { key: Some(header), ..self.clone() })
+            }
             _ => Err(call::invalid("an idempotency key has only printable ASCII; use a UUID".to_owned())),
         }
     }

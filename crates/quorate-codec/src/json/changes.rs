@@ -4,13 +4,13 @@
 //! or take its elements for the fields of a struct.
 //!
 //! Most parts have a *twin*, which the decoded value writes in their place, and a comparison of the two decides. A part below an alias has
-//! none. Such a number is rounded if its neighbour decodes to the same value.
+//! none. Such a number is exact if the decoded value writes it anywhere, and otherwise rounded if its neighbour decodes to the same value.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::numeral::{Numeral, Step, last_digit};
 use super::syntax::{tokens, unquoted};
-use crate::cbor::mix;
+use crate::cbor::{Scalar, mix, part};
 use crate::comparison::Comparison;
 use crate::loss::trials_max;
 use crate::tree::{Cursor, Kind, Node, NodeSet, Tree};
@@ -20,11 +20,11 @@ const ROUNDED: &str = "the type would round the number";
 const REPEATED: &str = "a key is repeated";
 const POSITIONAL: &str = "the type needs an object with the names of its fields, not an array,";
 
-pub(super) struct Changes {
+pub(super) struct Changes<'a> {
     /// Whether the fraction of a float may have more digits than the float holds.
     allows_surplus: bool,
-    /// Number of arrays with elements in the text of the decoded value.
-    written_arrays: usize,
+    /// The text of the decoded value.
+    written: &'a [u8],
     /// The floats with surplus digits.
     pub(super) kept: NodeSet,
     rounded: NodeSet,
@@ -32,11 +32,11 @@ pub(super) struct Changes {
     positional: NodeSet,
 }
 
-impl Changes {
-    pub(super) fn new(written: &[u8], allows_surplus: bool) -> Self {
+impl<'a> Changes<'a> {
+    pub(super) fn new(written: &'a [u8], allows_surplus: bool) -> Self {
         Self {
             allows_surplus,
-            written_arrays: count_arrays(written),
+            written,
             kept: NodeSet::default(),
             rounded: NodeSet::default(),
             positional: NodeSet::default(),
@@ -79,16 +79,67 @@ impl Changes {
     ) -> Result<()> {
         let tree = &comparison.tree;
         // No trial tells a struct from a tuple. But if the decoded value has fewer arrays than the text, one has become something else.
-        if count_arrays(tree.document.bytes) > self.written_arrays {
+        if count_arrays(tree.document.bytes) > count_arrays(self.written) {
             let is_array = |node: &Node| node.kind == Kind::Array && node.child_count > 0;
             Error::refuse(POSITIONAL, tree.paths(&within(tree, &comparison.missing, is_array)?))?;
         }
 
-        let numbers = within(tree, suspects, |node| {
-            node.kind == Kind::Scalar && !marked.contains(node) && last_digit(tree.value(node)).is_some()
-        })?;
+        let unmarked = within(tree, suspects, |node| !marked.contains(node))?;
+        let name_of = |node: &Node| tokens(part(tree.document.bytes, node.start..node.value_start)).next();
+        let mut counts = NumberCounts::default();
+        tree.visit(&unmarked, |node, _| {
+            name_of(node).into_iter().chain([tree.value(node)]).for_each(|it| counts.watch(it))
+        });
+        counts.count(tree.document.bytes, self.written);
+
+        let mut keys = NodeSet::default();
+        let mut numbers = NodeSet::default();
+        tree.visit(&unmarked, |node, _| {
+            if name_of(node).is_some_and(|name| counts.is_written(name) == Some(false)) {
+                keys.insert(node);
+            }
+            let value = tree.value(node);
+            if node.kind == Kind::Scalar
+                && last_digit(value).is_some()
+                && counts.is_written(value) != Some(true)
+            {
+                numbers.insert(node);
+            }
+        });
+        Error::refuse(ROUNDED, tree.paths(&keys))?;
         Error::refuse(ROUNDED, tree.paths(&rounded_in_trials(tree, &numbers, is_original)?))
     }
+}
+
+/// For some numbers, how much more often they were sent than the decoded value writes them.
+#[derive(Default)]
+struct NumberCounts(BTreeMap<u64, i32>);
+
+impl NumberCounts {
+    fn watch(&mut self, token: &[u8]) {
+        self.0.extend(digest_of_number(token).map(|number| (number, 0)));
+    }
+
+    fn count(&mut self, sent: &[u8], written: &[u8]) {
+        if self.0.is_empty() {
+            return;
+        }
+        for (text, change) in [(sent, 1), (written, -1)] {
+            for number in tokens(text).filter_map(digest_of_number) {
+                self.0.entry(number).and_modify(|count| *count = count.saturating_add(change));
+            }
+        }
+    }
+
+    /// Whether each copy of a number is written again. `None` for another token.
+    fn is_written(&self, token: &[u8]) -> Option<bool> {
+        Some(*self.0.get(&digest_of_number(token)?)? <= 0)
+    }
+}
+
+/// The same for all spellings of a number, also in a string.
+fn digest_of_number(token: &[u8]) -> Option<u64> {
+    Some(Scalar::Text(Numeral::parse(&unquoted(token))?.canonical().as_bytes()).digest())
 }
 
 /// The numbers with a neighbour that decodes to the original value.

@@ -1,5 +1,8 @@
 //! Decimal numbers of any length, compared as text.
 
+/// No float has more significant digits, or more digits before the point.
+const DIGITS_MAX: usize = 800;
+
 /// A number as JSON writes it. Leading zeros are allowed, because it may come from a string.
 pub(super) struct Numeral<'a> {
     text: &'a str,
@@ -44,17 +47,34 @@ impl<'a> Numeral<'a> {
         format!("{sign}{significant}e{exponent}")
     }
 
-    /// Whether `written` is the float that is nearest to this number, and that float has room for all digits before the point.
+    /// Whether `written` is the float that is nearest to this number, and the surplus digits mean nothing.
     pub(super) fn loses_only_fraction_as(&self, written: &Self) -> bool {
         if written.fraction.is_empty() && written.exponent.is_none() {
             return false;
         }
-        let is_whole = |float: f64| format!("{float:.0}") == self.whole;
         let fits_f64 =
-            self.text.parse::<f64>() == written.text.parse() && self.whole.parse().is_ok_and(is_whole);
+            self.text.parse::<f64>() == written.text.parse() && self.fits(|text| text.parse().ok());
         let fits_f32 = self.text.parse::<f32>() == written.text.parse()
-            && self.whole.parse::<f32>().is_ok_and(|float| is_whole(float.into()));
+            && self.fits(|text| text.parse::<f32>().ok().map(f64::from));
         fits_f64 || fits_f32
+    }
+
+    /// Whether a kind of float has room for the whole part of this number, or is printed with exactly these digits.
+    fn fits(&self, nearest: fn(&str) -> Option<f64>) -> bool {
+        let digits = [self.whole, self.fraction].concat();
+        let significant = digits.trim_start_matches('0').len();
+        let is_printed = self.exponent.is_some()
+            && significant <= DIGITS_MAX
+            && nearest(self.text).is_some_and(|float| {
+                let printed = format!("{float:.*e}", significant.saturating_sub(1));
+                Numeral::parse(printed.as_bytes()).is_some_and(|it| it.canonical() == self.canonical())
+            });
+
+        let exponent = self.exponent.unwrap_or(0) as isize;
+        let whole_count = self.whole.len().saturating_add_signed(exponent).min(DIGITS_MAX);
+        let whole = String::from_iter(digits.chars().chain(std::iter::repeat('0')).take(whole_count));
+        let whole = whole.trim_start_matches('0');
+        is_printed || whole.is_empty() || nearest(whole).is_some_and(|float| format!("{float:.0}") == whole)
     }
 }
 
@@ -63,7 +83,9 @@ impl<'a> Numeral<'a> {
 /// Zeros at the end of a fraction do not count. Other strings have no such digit, because they may be names or codes.
 pub(super) fn last_digit(token: &[u8]) -> Option<usize> {
     let digits_from = |start: usize| token.iter().skip(start).take_while(|it| it.is_ascii_digit());
-    let point = token.windows(3).rposition(|it| matches!(it, [b'0'..=b'9', b'.' | b',', b'0'..=b'9']));
+    let point = token
+        .windows(3)
+        .rposition(|it| matches!(it, [_, b'.', b'0'..=b'9'] | [b'0'..=b'9', b',', b'0'..=b'9']));
     if let Some(start) = point.map(|point| point + 2)
         && let Some((offset, _)) = digits_from(start).enumerate().filter(|(_, digit)| **digit != b'0').last()
     {

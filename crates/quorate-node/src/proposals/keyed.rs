@@ -14,7 +14,7 @@ use crate::state::application::command::LogCommand;
 use crate::state::records::idempotency::KeyedRequest;
 
 impl Proposals {
-    /// Proposes the commands of one request with a key. No command is applied before all earlier ones are.
+    /// Proposes the commands of one request with a key. From cluster version 6 on, no command is applied before all earlier ones are.
     pub(crate) async fn propose_with_key(
         self: &Arc<Self>,
         key: IdempotencyKey,
@@ -40,20 +40,11 @@ impl Proposals {
         // its additional commands applied.
         let mut results = vec![Ok(self.propose(first, None, remaining()).await?)];
 
-        if self.local.state().cluster_version() >= ClusterVersion::V6 {
-            let rest = keyed.map(|command| (None, Ok(command.after_previous()))).collect();
-            results.extend(self.propose_many(rest, remaining()).await);
-            return Ok(results);
-        }
-        // A member with the previous release would apply a command whose predecessor has failed.
-        for command in keyed {
-            results.push(match results.last() {
-                Some(Ok(_) | Err(ProposeError::NoResponse { .. })) => {
-                    self.propose(command, None, remaining()).await
-                }
-                _ => Err(NotAccepted::EarlierFailed.into()),
-            });
-        }
+        // The previous release does not know this mark.
+        let is_ordered = self.local.state().cluster_version() >= ClusterVersion::V6;
+        let rest =
+            keyed.map(|command| (None, Ok(if is_ordered { command.after_previous() } else { command })));
+        results.extend(self.propose_many(rest.collect(), remaining()).await);
         Ok(results)
     }
 

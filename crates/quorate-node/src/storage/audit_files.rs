@@ -20,6 +20,8 @@ use crate::state::checks::audit::{Checkpoint, CheckpointV1, CheckpointV2};
 
 pub(crate) const CHECKSUMS: AuditFile<Checkpoint, CheckpointV1, CheckpointV2> =
     AuditFile("checksums", 3, PhantomData);
+/// The same file before cluster version 6, when the node may still go back to 0.1.5.
+pub(crate) const CHECKSUMS_V2: AuditFile<CheckpointV2> = AuditFile("checksums", 2, PhantomData);
 pub(crate) const DIVERGED: AuditFile<Divergence> = AuditFile("diverged", 1, PhantomData);
 
 /// The name of a file, and the version that is written. `V1` and `V2` are the values in older versions.
@@ -114,7 +116,10 @@ mod tests {
             let second = golden::read(&crate::golden_tests::folder("audit-2")).unwrap();
             let fields = CHECKSUMS.read(&dir, None)[&0].fields.clone();
             fs::write(dir.join(CHECKSUMS.0), &second[CHECKSUMS.0]).unwrap();
-            assert_eq!(CHECKSUMS.read(&dir, None)[&0].fields, fields);
+            let checkpoint = CHECKSUMS.read(&dir, None).remove(&0).unwrap();
+            assert_eq!(checkpoint.fields, fields);
+            CHECKSUMS_V2.write(&dir, None, &[(0, checkpoint.without_order())].into()).unwrap();
+            assert_eq!(fs::read(dir.join(CHECKSUMS.0)).unwrap(), second[CHECKSUMS.0]);
 
             let released = golden::read(&crate::golden_tests::folder("audit-1")).unwrap();
             assert_eq!(released[DIVERGED.0], fs::read(dir.join(DIVERGED.0)).unwrap());

@@ -66,8 +66,8 @@ pub(crate) fn backup_path(data_dir: &Path, index: u64) -> PathBuf {
 pub(crate) fn report_backup(file: &Path) {
     tracing::warn!(
         file = %file.display(),
-        "the state moves from memory to disk, and its last snapshot is kept as a backup for the former program; delete that file once you \
-         have checked the data"
+        "the state moves from memory to disk, and its last snapshot is kept as a backup for the former program; later writes are only \
+         in the new state; delete that file once you have checked the data"
     );
 }
 

@@ -11,8 +11,9 @@ use quorate_host::Host;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{LocalReplica, Verifier};
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::checks::audit::{Audited, Checkpoint};
-use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::audit_files::{CHECKSUMS, CHECKSUMS_V2};
 
 /// Maximum size of a state whose digest is part of the checkpoint at a stop, in bytes. A larger one would delay the stop.
 const STOP_STATE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -100,7 +101,16 @@ impl Verifier {
         let bytes: u64 = checkpoints.values().map(Checkpoint::bytes_max).sum();
         let pause =
             begun.elapsed().saturating_mul(PAUSE_FACTOR).max(Duration::from_secs(bytes / WRITE_RATE_MAX));
-        self.local.change_directory(move || CHECKSUMS.write(&dir, cluster, &checkpoints)).await?;
+
+        let version = self.local.state().cluster_version();
+        let write = move || {
+            if version >= ClusterVersion::V6 {
+                return CHECKSUMS.write(&dir, cluster, &checkpoints);
+            }
+            let older = checkpoints.into_iter().map(|(key, checkpoint)| (key, checkpoint.without_order()));
+            CHECKSUMS_V2.write(&dir, cluster, &older.collect())
+        };
+        self.local.change_directory(write).await?;
         Ok(pause)
     }
 }

@@ -146,7 +146,7 @@ impl Evidence {
     /// A member whose own replay has differed does not count. Otherwise a rolling upgrade to a faulty program would outvote the last
     /// good state. Nor does the response of an outvoted member count: with an `apply` that has two random results, changing pairs would
     /// outvote one member after the other, until none is left to serve or to refill from. Its state counts only if all voters have it:
-    /// it may have led while no other could, and have sent its snapshot to a second member.
+    /// with 0.1.5, it may have led while no other could, and have sent its snapshot to a second member.
     fn has_majority(&self, at: &ChecksumsAt, node: NodeId) -> bool {
         let is_voter = |node: &NodeId| self.participants.get(node).is_some_and(|it| it.is_voter);
         let voters = self.participants.keys().copied().filter(is_voter).count();

@@ -8,6 +8,7 @@ use quorate_host::Host;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::refusal;
 use super::{Client, ClientError};
 
 /// Pause after a request that failed although the client has repeated it.
@@ -48,6 +49,9 @@ pub(crate) struct Moment {
     boot_time: Duration,
 }
 
+const SEVERAL_WRITES: &str =
+    "a lock or a kept lease takes several writes, and a key stands for one; call this without `with_key`";
+
 impl Client {
     /// Creates a lease, and renews it until the result is dropped. Choose a `ttl` of several times as long as an election takes.
     ///
@@ -62,6 +66,9 @@ impl Client {
     }
 
     pub(super) async fn grant(&self, ttl: Duration) -> Result<GrantedLease, ClientError> {
+        if self.service.has_key() {
+            return Err(refusal("invalid", SEVERAL_WRITES.to_owned()));
+        }
         let sent = Moment::now();
         Ok(GrantedLease { id: self.grant_renewable_lease(ttl).await?, ttl, sent })
     }

@@ -368,11 +368,11 @@ mod tests {
     use crate::machine::Expiry;
     use crate::tokens::TokenId;
 
-    /// If this fails, raise [`FORMAT`], and read both.
     fn at(now: Time) -> crate::leases::LeaseClock {
         crate::leases::LeaseClock { now, has_margin: false }
     }
 
+    /// If this fails, raise [`FORMAT`], and read both.
     #[test]
     fn rows_are_stored_as_before() {
         let summary = StateSummary { keys: 2, bytes: 3, revision: 258, ..StateSummary::default() };

@@ -251,6 +251,8 @@ async fn answer(
     closing: watch::Receiver<bool>,
 ) -> hyper::Result<()> {
     let (timeouts, client, turn) = (limits.timeouts, stream.client, stream.turn.clone());
+    let is_endless = stream.is_endless.clone();
+    let is_endless = &is_endless;
     let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
         turn.fetch_add(1, Ordering::Relaxed);
         request.extensions_mut().insert(client);
@@ -261,6 +263,8 @@ async fn answer(
             let mut response = handled.await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
             complete_head(&mut response, has_rest);
+            let content_type = response.headers().get(header::CONTENT_TYPE);
+            is_endless.store(content_type.is_some_and(|it| it == "text/event-stream"), Ordering::Relaxed);
             // The rest of a body is not the head of another request.
             turn.fetch_add(u64::from(!has_rest), Ordering::Relaxed);
             Ok::<_, Infallible>(response)
@@ -320,6 +324,8 @@ struct ClientConnection {
     /// Grows when a request is passed on, and when its response begins. So it is odd in between, and else the client sends the
     /// head of a request.
     turn: Arc<AtomicU64>,
+    /// Whether the last response is a stream of events.
+    is_endless: Arc<AtomicBool>,
     head_max: Duration,
     /// The head that has begun to arrive.
     head: Option<ArrivingHead>,
@@ -342,13 +348,14 @@ impl ClientConnection {
         pace: ClientPace,
         url_advice: &'static str,
     ) -> Self {
-        let (turn, head_size) = Default::default();
+        let (turn, is_endless, head_size) = Default::default();
         Self {
             stream: BufReader::with_capacity(1, stream),
             client,
             first: true,
             is_refused: false,
             turn,
+            is_endless,
             head_max: limits.head_max,
             head: None,
             head_size,
@@ -360,7 +367,7 @@ impl ClientConnection {
     /// Fails if the client has closed its sending side, and then got no output for too long.
     ///
     /// Such a client may wait for its response, or be gone. Only output tells which, because the system of a client that is gone resets
-    /// the connection. hyper does not read while a response is due, so a stream without events would keep that connection forever.
+    /// the connection. hyper does not read while a response is due, so a handler that never ends would keep that connection forever.
     fn check_departure(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.turn.load(Ordering::Relaxed) == 0 || !self.stream.buffer().is_empty() {
             return Ok(());
@@ -374,6 +381,10 @@ impl ClientConnection {
             }
             // TLS reports an end without a closing message as an error.
             Poll::Ready(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+            // This is how each subscriber leaves, and others need its place.
+            Poll::Ready(_) if self.is_endless.load(Ordering::Relaxed) => {
+                Err(io::ErrorKind::BrokenPipe.into())
+            }
             Poll::Ready(_) => self.pace.input_ended(context),
         }
     }
@@ -711,8 +722,14 @@ mod tests {
             sleep(Duration::from_secs(20)).await;
             "done"
         };
-        let router =
-            Router::new().route("/slow", axum::routing::get(slow)).fallback(std::future::pending::<()>);
+        let events = async || {
+            let body = futures_util::stream::pending::<io::Result<Bytes>>();
+            ([(header::CONTENT_TYPE, "text/event-stream")], axum::body::Body::from_stream(body))
+        };
+        let router = Router::new()
+            .route("/slow", axum::routing::get(slow))
+            .route("/events", axum::routing::get(events))
+            .fallback(std::future::pending::<()>);
         let routes = Arc::new(Routes { starting: router, ..Routes::new(&Profile::PLAIN) });
         let (stream, mut client) = tokio::io::duplex(1024);
         let connection = ClientConnection::new(
@@ -736,6 +753,13 @@ mod tests {
     async fn a_client_that_closes_its_sending_side_gets_its_response() {
         let response = half_closed("/slow", Memory::allowed()).await;
         assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("done"), "{response}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_of_events_ends_with_the_input() {
+        let begun = tokio::time::Instant::now();
+        assert!(half_closed("/events", Memory::allowed()).await.starts_with("HTTP/1.1 200"));
+        assert_eq!(begun.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test]

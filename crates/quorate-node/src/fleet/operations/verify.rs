@@ -7,14 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::time::timeout_at;
 
 use super::backup_writer::{BackupWriter, SavedReplica, file_header, store_replicas};
 use crate::api::verification::RefillError;
 use crate::fleet::client::timed::{TimedClient, WeakClient};
 use crate::fleet::model::entry::{Key, ReplicaId};
 use crate::fleet::model::types::GroupId;
+use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::runtime::driver::{AuditRequest, DriverRequest};
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::node::subscription::FeedProgress as _;
 use crate::state::checks::audit::Audited;
 use crate::storage::backup_file::BackupError;
 use crate::verify::{LocalReplica, Participant, Participants, ReplicaFilter, VerifiedGroups};
@@ -131,6 +134,10 @@ pub(crate) async fn outvoted_replicas(
         return Err(BackupError::NotOutvoted);
     }
     outvoted.sort_unstable();
+    for (group, key) in &outvoted {
+        let failed = |cause| BackupError::Incomplete { cause: format!("group {group}: {cause}") };
+        catch_up(client, *group, *key).await.map_err(failed)?;
+    }
 
     let (writer, bytes) = BackupWriter::new();
     let owned = client.clone();
@@ -141,6 +148,23 @@ pub(crate) async fn outvoted_replicas(
         }
     });
     Ok(bytes)
+}
+
+/// Waits until a replica has applied all that its group has committed. An ordinary read would refuse it.
+async fn catch_up(client: &TimedClient, group: GroupId, key: Key) -> Result<(), String> {
+    let state = state_of(client, key).await;
+    let (plan, state) = client.catalog.plan(group).zip(state).ok_or("the replica does not run")?;
+
+    let mut budget = client.budget();
+    let outcome = client.call(group, plan, &LeaderCall::ReadIndex { by_lease: false }, &mut budget).await;
+    let CallOutcome::Index(index) = outcome.map_err(|error| error.to_string())? else {
+        return Err("it is being removed".to_owned());
+    };
+    drop(timeout_at(budget.deadline, state.wait_for(index)).await);
+    match state.last_index() {
+        Ok(last) if last >= index => Ok(()),
+        _ => Err("the replica has not applied its last writes yet; try again".to_owned()),
+    }
 }
 
 async fn present_state(client: &TimedClient, group: GroupId, key: Key) -> Result<SavedReplica, String> {

@@ -221,6 +221,11 @@ impl Audit {
 }
 
 impl Checkpoint {
+    pub(crate) fn without_order(self) -> CheckpointV2 {
+        let Self { schemes, responses, state, fields, is_final, mismatch, order: _ } = self;
+        Checkpoint { schemes, responses, state, fields, is_final, mismatch, order: () }
+    }
+
     /// An upper bound of its size in postcard.
     pub(crate) fn bytes_max(&self) -> u64 {
         let entries = self.responses.range();

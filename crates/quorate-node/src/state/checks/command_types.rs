@@ -216,8 +216,8 @@ impl ProgramCommands {
                 && let Err(cause) = self.command.check_defaults(example, completed)
             {
                 let cause = format!(
-                    "an older command lacks a field whose default has changed ({cause}); restore that default, and give new commands \
-                     their value explicitly"
+                    "an older command lacks a field whose default has changed ({cause}); restore that default, which must not come \
+                     from a clock or the environment, and give new commands their value explicitly"
                 );
                 let mismatch = Mismatch { cause, misread_as: None };
                 causes.extend(is_needed(example, &mismatch).then_some(mismatch.cause));
