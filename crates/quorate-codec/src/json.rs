@@ -27,7 +27,8 @@ const DECODED_DEPTH_LIMIT: usize = 128;
 /// that the type rounds. That includes a number in a string, such as the seconds of a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// A request. No field may be lost. The fraction of a float may have surplus digits, because many programs print 17 digits.
+    /// A request. No field may be lost. The fraction of a float may have surplus digits, because many programs print 17 digits, except
+    /// below an alias.
     Request,
     /// A query. An unknown field may be lost if it is null. With any other value it may be a filter, even with false or zero.
     Query {

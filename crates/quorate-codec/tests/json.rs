@@ -154,6 +154,8 @@ fn a_value_that_its_type_would_change_is_refused_with_its_path() {
         ("narrow", "1.23456789e8", "round"),
         ("amount", r#"".12345678901234567890123456789012""#, "round"),
         ("by_price", r#"{"100000000000.123456789012345678": 1}"#, "round"),
+        ("by_price", r#"{".12345678901234567890123456789012": 1}"#, "round"),
+        ("by_price", r#"{"+1.10000000000000000000000000000001": 1}"#, "round"),
         ("time", r#""1.2345s""#, "round"),
         ("any", "[20000000000000000001]", "round"),
         ("cents", r#"{"bob": 500, "bob": 7}"#, "repeated"),
@@ -184,6 +186,7 @@ fn an_exact_value_may_have_another_spelling() {
         ("amount", "1999e-2"),
         ("amount", r#""0019.990""#),
         ("amounts", "[2, 1, 1.0, 0.5]"),
+        ("amounts", &format!("{:?}", Vec::from_iter((0..2000).map(|it| it / 2)))),
         ("wide", "-0"),
         ("wide", "1E+23"),
         ("wide", "0.30000000000000004"),
@@ -200,6 +203,11 @@ fn an_exact_value_may_have_another_spelling() {
             decode::<Payment>(text.as_bytes(), Source::Answer).expect(&text);
         }
     }
+}
+
+#[test]
+fn a_number_may_be_a_key_and_be_repeated_in_a_set() {
+    decode::<Payment>(br#"{"old_cents": {"1": 2}, "amounts": [1, 1]}"#, Source::Request).unwrap();
 }
 
 #[test]

@@ -337,7 +337,7 @@ fn cluster_version_4_is_written_and_read_as_its_golden_files() {
     let row = encode_row(Uid(1), &position, &Default::default()).unwrap();
     assert_eq!(read_header(&mut snapshot.as_slice()).unwrap(), position);
     assert_eq!(decode_row(&row).unwrap().1, position);
-    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX).unwrap();
+    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX, 0).unwrap();
     let reply = ApplyReply::of(&Ok::<_, ()>(Duration::from_secs(1)), command.format, Format::Postcard);
     let written = [
         ("command", encode(&command).unwrap().to_vec()),
@@ -375,7 +375,7 @@ fn later_cluster_versions_are_written_and_read_as_their_golden_files() {
 
 #[test]
 fn requests_of_cluster_version_6_are_written_and_read_as_their_golden_files() {
-    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX).unwrap();
+    let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX, 0).unwrap();
     let digest = request_digest::<u64>(&[300]).unwrap();
     let key = IdempotencyKey { part: 1, ..IdempotencyKey::new(None, "key").unwrap() };
     let commands = [

@@ -6,7 +6,7 @@
 //! Most parts have a *twin*, which the decoded value writes in their place, and a comparison of the two decides. A part below an alias has
 //! none. Such a number is exact if the decoded value writes it anywhere, and otherwise rounded if its neighbour decodes to the same value.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::numeral::{Numeral, Step, last_digit};
 use super::syntax::{tokens, unquoted};
@@ -84,56 +84,32 @@ impl<'a> Changes<'a> {
             Error::refuse(POSITIONAL, tree.paths(&within(tree, &comparison.missing, is_array)?))?;
         }
 
-        let unmarked = within(tree, suspects, |node| !marked.contains(node))?;
         let name_of = |node: &Node| tokens(part(tree.document.bytes, node.start..node.value_start)).next();
-        let mut counts = NumberCounts::default();
+        let unmarked = within(tree, suspects, |node| !marked.contains(node))?;
+        let mut unwritten = BTreeSet::new();
         tree.visit(&unmarked, |node, _| {
-            name_of(node).into_iter().chain([tree.value(node)]).for_each(|it| counts.watch(it))
+            unwritten
+                .extend(name_of(node).into_iter().chain([tree.value(node)]).filter_map(digest_of_number));
         });
-        counts.count(tree.document.bytes, self.written);
+        for number in tokens(self.written).filter_map(digest_of_number) {
+            unwritten.remove(&number);
+        }
+        let is_unwritten = |token| digest_of_number(token).map(|number| unwritten.contains(&number));
 
         let mut keys = NodeSet::default();
         let mut numbers = NodeSet::default();
         tree.visit(&unmarked, |node, _| {
-            if name_of(node).is_some_and(|name| counts.is_written(name) == Some(false)) {
+            if name_of(node).and_then(is_unwritten) == Some(true) {
                 keys.insert(node);
             }
             let value = tree.value(node);
-            if node.kind == Kind::Scalar
-                && last_digit(value).is_some()
-                && counts.is_written(value) != Some(true)
+            if node.kind == Kind::Scalar && last_digit(value).is_some() && is_unwritten(value) != Some(false)
             {
                 numbers.insert(node);
             }
         });
         Error::refuse(ROUNDED, tree.paths(&keys))?;
         Error::refuse(ROUNDED, tree.paths(&rounded_in_trials(tree, &numbers, is_original)?))
-    }
-}
-
-/// For some numbers, how much more often they were sent than the decoded value writes them.
-#[derive(Default)]
-struct NumberCounts(BTreeMap<u64, i32>);
-
-impl NumberCounts {
-    fn watch(&mut self, token: &[u8]) {
-        self.0.extend(digest_of_number(token).map(|number| (number, 0)));
-    }
-
-    fn count(&mut self, sent: &[u8], written: &[u8]) {
-        if self.0.is_empty() {
-            return;
-        }
-        for (text, change) in [(sent, 1), (written, -1)] {
-            for number in tokens(text).filter_map(digest_of_number) {
-                self.0.entry(number).and_modify(|count| *count = count.saturating_add(change));
-            }
-        }
-    }
-
-    /// Whether each copy of a number is written again. `None` for another token.
-    fn is_written(&self, token: &[u8]) -> Option<bool> {
-        Some(*self.0.get(&digest_of_number(token)?)? <= 0)
     }
 }
 

@@ -3,7 +3,7 @@
 /// No float has more significant digits, or more digits before the point.
 const DIGITS_MAX: usize = 800;
 
-/// A number as JSON writes it. Leading zeros are allowed, because it may come from a string.
+/// A number as JSON writes it. It may come from a string, so `007`, `+7` and `.5` are allowed.
 pub(super) struct Numeral<'a> {
     text: &'a str,
     is_negative: bool,
@@ -16,19 +16,19 @@ pub(super) struct Numeral<'a> {
 
 impl<'a> Numeral<'a> {
     pub(super) fn parse(text: &'a [u8]) -> Option<Self> {
-        if !matches!(text.first()?, b'-' | b'0'..=b'9') {
+        if !matches!(text.first()?, b'-' | b'+' | b'.' | b'0'..=b'9') {
             return None;
         }
         let text = str::from_utf8(text).ok()?;
-        let unsigned = text.strip_prefix('-').unwrap_or(text);
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
         let (digits, exponent) = match unsigned.split_once(['e', 'E']) {
             Some((digits, exponent)) => (digits, Some(exponent.parse().ok()?)),
             None => (unsigned, None),
         };
         let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
 
-        let is_valid =
-            !whole.is_empty() && whole.bytes().chain(fraction.bytes()).all(|it| it.is_ascii_digit());
+        let is_valid = whole.len() + fraction.len() > 0
+            && whole.bytes().chain(fraction.bytes()).all(|it| it.is_ascii_digit());
         is_valid.then_some(Self { text, is_negative: text.starts_with('-'), whole, fraction, exponent })
     }
 
@@ -94,7 +94,8 @@ pub(super) fn last_digit(token: &[u8]) -> Option<usize> {
 
     let content = token.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\""));
     let numeral = Numeral::parse(content.unwrap_or(token))?;
-    Some(usize::from(content.is_some()) + usize::from(numeral.is_negative) + numeral.whole.len() - 1)
+    let start = usize::from(content.is_some()) + usize::from(numeral.text.starts_with(['-', '+']));
+    Some(start + numeral.whole.len().checked_sub(1)?)
 }
 
 /// Towards a neighbouring number.

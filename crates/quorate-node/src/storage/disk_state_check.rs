@@ -60,7 +60,7 @@ pub fn check_disk_state_machine<S: DiskStateMachine>(
     };
     let commands = commands
         .into_iter()
-        .map(|command| LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, usize::MAX));
+        .map(|command| LogCommand::for_cluster::<Disk<S>>(&command, S::USES_TIME, usize::MAX, 0));
     check(&opener, commands, digest::<Disk<S>>)
 }
 

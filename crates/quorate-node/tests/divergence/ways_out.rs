@@ -59,13 +59,13 @@ fn beside_a_log_only_member_a_restart_or_a_refill_ends_the_alarm() {
 }
 
 #[test]
-fn without_scheduled_comparisons_a_member_stays_outvoted_until_its_refill() {
+fn without_scheduled_comparisons_a_member_stays_outvoted_until_it_is_compared() {
     let mut cluster = with_second_flipped(|_, builder| builder);
     assert_eq!(outvoted(&verify(&mut cluster, 1)), [2]);
     let mut cluster = cluster.deploy(program::<0>(|_, builder| builder.verify_every(None)));
     cluster.restart(2);
     assert!(!cluster.run(2, async |node| node.is_serving()));
-    cluster.run(1, async |node| node.refill(2, None).await).unwrap();
+    assert!(verify(&mut cluster, 1).all_agree());
     assert_eq!(alarm(&mut cluster, 2), "");
 }
 

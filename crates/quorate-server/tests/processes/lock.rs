@@ -194,6 +194,14 @@ async fn an_operator_finds_and_deletes_the_expiring_keys_of_a_token() {
     assert_eq!(run(&admin, "range").await, "a\t1\nc\t1");
 }
 
+#[tokio::test]
+async fn a_lock_refuses_an_idempotency_key() {
+    let cluster = Cluster::of(1).await;
+    let keyed = cluster.servers[0].client().with_key("once").unwrap();
+    let error = keyed.try_lock("l", b"owner", LONG).await.err().unwrap();
+    assert!(error.to_string().contains("without `with_key`"), "{error}");
+}
+
 /// `script` of util-linux provides the terminal. The shell reads from it again afterwards.
 #[tokio::test]
 async fn the_program_can_read_the_terminal() {

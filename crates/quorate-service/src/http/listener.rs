@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use futures_util::StreamExt as _;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -255,6 +255,7 @@ async fn answer(
     let is_endless = &is_endless;
     let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
         turn.fetch_add(1, Ordering::Relaxed);
+        is_endless.store(false, Ordering::Relaxed);
         request.extensions_mut().insert(client);
         let request = request.map(|body| TimedBody::body(body, timeouts, has_rest));
         let handled = routes.of(&request, is_served).call(request);
@@ -263,8 +264,7 @@ async fn answer(
             let mut response = handled.await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
             complete_head(&mut response, has_rest);
-            let content_type = response.headers().get(header::CONTENT_TYPE);
-            is_endless.store(content_type.is_some_and(|it| it == "text/event-stream"), Ordering::Relaxed);
+            is_endless.store(is_stream_of_events(&response), Ordering::Relaxed);
             // The rest of a body is not the head of another request.
             turn.fetch_add(u64::from(!has_rest), Ordering::Relaxed);
             Ok::<_, Infallible>(response)
@@ -287,6 +287,11 @@ async fn answer(
             connection.await
         }
     }
+}
+
+fn is_stream_of_events(response: &Response) -> bool {
+    response.body().size_hint().exact().is_none()
+        && response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == "text/event-stream")
 }
 
 /// Adds the headers that all responses have.
@@ -324,7 +329,7 @@ struct ClientConnection {
     /// Grows when a request is passed on, and when its response begins. So it is odd in between, and else the client sends the
     /// head of a request.
     turn: Arc<AtomicU64>,
-    /// Whether the last response is a stream of events.
+    /// Whether the response to the last request is a stream of events.
     is_endless: Arc<AtomicBool>,
     head_max: Duration,
     /// The head that has begun to arrive.
@@ -718,6 +723,10 @@ mod tests {
 
     /// Sends a request, closes the sending side, and returns all that arrives until the connection ends.
     async fn half_closed(path: &str, memory: Arc<Memory>) -> String {
+        half_closed_after("", path, memory).await
+    }
+
+    async fn half_closed_after(earlier_requests: &str, path: &str, memory: Arc<Memory>) -> String {
         let slow = async || {
             sleep(Duration::from_secs(20)).await;
             "done"
@@ -741,7 +750,8 @@ mod tests {
         );
         let (_closing, closed) = watch::channel(false);
 
-        client.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
+        let requests = format!("{earlier_requests}GET {path} HTTP/1.1\r\nhost: x\r\n\r\n");
+        client.write_all(requests.as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
         converse(connection, routes, &NO_TIMEOUTS, true, closed).await;
         let mut response = String::new();
@@ -760,6 +770,9 @@ mod tests {
         let begun = tokio::time::Instant::now();
         assert!(half_closed("/events", Memory::allowed()).await.starts_with("HTTP/1.1 200"));
         assert_eq!(begun.elapsed(), Duration::ZERO);
+
+        let only_head = "HEAD /events HTTP/1.1\r\nhost: x\r\n\r\n";
+        assert!(half_closed_after(only_head, "/slow", Memory::allowed()).await.ends_with("done"));
     }
 
     #[tokio::test]

@@ -356,9 +356,8 @@ impl<S: StateMachine> Group<S> {
             Ok(has_clock) => has_clock,
             Err(error) => return counted(node.proposals.meter(), budget.began, Err(error)),
         };
-        let bytes_max = self.client.limits.command_bytes.saturating_sub(extra_bytes);
 
-        LogCommand::for_cluster::<S>(&command, uses_time, bytes_max)
+        LogCommand::for_cluster::<S>(&command, uses_time, self.client.limits.command_bytes, extra_bytes)
             .map_err(|cause| GroupError::Invalid { cause })
     }
 

@@ -199,19 +199,20 @@ impl LogCommand {
         Ok(Self::wrap::<S>(command, uses_time, format, format.encode(command)?))
     }
 
-    /// As [`of`](Self::of), but by name, unless the application has chosen positions. The result exceeds `bytes_max` if the command is too
-    /// large.
+    /// As [`of`](Self::of), but by name, unless the application has chosen positions. The caller adds up to `extra_bytes`. The result
+    /// exceeds `bytes_max` if the command is too large.
     pub(crate) fn for_cluster<S: StateMachine>(
         command: &S::Command,
         uses_time: bool,
         bytes_max: usize,
+        extra_bytes: usize,
     ) -> Result<Self, String> {
         if S::BY_POSITION {
             return Self::of::<S>(command, uses_time);
         }
 
         let stamp_bytes = if uses_time && S::needs_time(command) { STAMP_BYTES } else { 0 };
-        let payload = encode_named(command, S::FORMAT, bytes_max.saturating_sub(stamp_bytes))?;
+        let payload = encode_named(command, S::FORMAT, bytes_max.saturating_sub(stamp_bytes), extra_bytes)?;
         Ok(Self::wrap::<S>(command, uses_time, Encoding::Named, payload))
     }
 
@@ -413,13 +414,14 @@ impl From<SessionReply> for StoredReply {
     }
 }
 
-/// Encodes a value by name. If only its names take it beyond `bytes_max`, it is compressed, provided that it fits then.
+/// Encodes a value by name. If only its names may take it and up to `extra_bytes` beyond `bytes_max`, it is compressed, provided that it fits then.
 ///
 /// It never falls back to positions: that would freeze the fields of the type without the application's knowledge.
 pub(crate) fn encode_named<T: Serialize + DeserializeOwned + 'static>(
     value: &T,
     by_position: Format,
     bytes_max: usize,
+    extra_bytes: usize,
 ) -> Result<Bytes, String> {
     let named = Encoding::Named.encode(value).map_err(|cause| match Encoding::from(by_position).encode(value) {
         Ok(_) => format!(
@@ -427,10 +429,10 @@ pub(crate) fn encode_named<T: Serialize + DeserializeOwned + 'static>(
         ),
         Err(_) => cause,
     })?;
-    if named.len() > bytes_max
+    if named.len().saturating_add(extra_bytes) > bytes_max
         && by_position.encode(value).is_ok_and(|without_names| without_names.len() <= bytes_max)
         && let Some(compressed) = compress(&named)
-        && compressed.len() <= bytes_max
+        && compressed.len() <= bytes_max.min(named.len())
     {
         return Ok(compressed);
     }

@@ -222,8 +222,13 @@ impl<S: StateMachine> ApplicationState<S> {
     }
 
     /// Encodes a command for this state; see [`LogCommand::for_cluster`].
-    pub(crate) fn command(&self, command: &S::Command, bytes_max: usize) -> Result<LogCommand, String> {
-        LogCommand::for_cluster::<S>(command, self.uses_time, bytes_max)
+    pub(crate) fn command(
+        &self,
+        command: &S::Command,
+        bytes_max: usize,
+        extra_bytes: usize,
+    ) -> Result<LogCommand, String> {
+        LogCommand::for_cluster::<S>(command, self.uses_time, bytes_max, extra_bytes)
     }
 
     /// The index of the last command or snapshot that has changed the state in this process.

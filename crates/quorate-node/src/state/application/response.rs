@@ -193,7 +193,7 @@ fn tagged<T: Serialize + DeserializeOwned + 'static>(
     by_position: Format,
 ) -> Result<Bytes, String> {
     let tag = [Encoding::Named.number()];
-    let bytes = unpanicked(|| encode_named(response, by_position, RESPONSE_BYTES_MAX - tag.len()))??;
+    let bytes = unpanicked(|| encode_named(response, by_position, RESPONSE_BYTES_MAX - tag.len(), 0))??;
     Ok([&tag[..], &bytes].concat().into())
 }
 

@@ -44,7 +44,8 @@ pub fn check_state_machine<S: StateMachine>(
     let mut index = 0;
     for (number, command) in (1u64..).zip(commands) {
         let failed = |cause: String| format!("command {number}: {cause}");
-        let (command, time) = (plain.command(&command, usize::MAX).map_err(failed)?, Some(time_of(number)));
+        let (command, time) =
+            (plain.command(&command, usize::MAX, 0).map_err(failed)?, Some(time_of(number)));
         let [due, other] = [&plain, &restored].map(|state| state.next_wake().map_err(failed));
         if due != other {
             return Err(failed("the timers before it differ between two copies of the state".to_owned()));

@@ -151,7 +151,7 @@ impl Reference {
         let (mut steps, mut states) = (Vec::new(), vec![SlotData::read(engine, 0, &state)?]);
         for (number, command) in (1..).zip(commands) {
             let failed = |cause: Failed| format!("command {number}: {cause}");
-            let command = LogCommand::for_cluster::<Disk<E::State>>(command, uses_time, usize::MAX);
+            let command = LogCommand::for_cluster::<Disk<E::State>>(command, uses_time, usize::MAX, 0);
             let (command, time) =
                 (command.map_err(|cause| failed(cause.into()))?, uses_time.then(|| time_of(number)));
             let wake =
