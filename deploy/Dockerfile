@@ -1,7 +1,7 @@
 # The server and its command line. Build it from the root of the repository:
 #
 #     docker build -f deploy/Dockerfile -t quorate .
-FROM docker.io/library/rust:1-slim-trixie AS build
+FROM docker.io/library/rust:1.100-slim-trixie AS build
 COPY . /src
 WORKDIR /src
 RUN cargo build --profile dist --locked --package quorate-server

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use crate::repo;
 
-/// Run the fuzz targets; needs nightly Rust and cargo-fuzz
+/// Run the fuzz targets; needs cargo-fuzz
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// Time for each target
@@ -42,11 +42,7 @@ pub(crate) fn run(Options { seconds, names }: Options) -> Result<bool, String> {
     let targets = choose(names, targets(&top)?)?;
     let version = fuzz(&top, &["--version"]).stdout(Stdio::null()).stderr(Stdio::null()).status();
     if !version.is_ok_and(|status| status.success()) {
-        return Err(
-            "cargo-fuzz on a nightly toolchain is missing: `rustup toolchain install nightly`, then \
-                    `cargo install cargo-fuzz`"
-                .to_owned(),
-        );
+        return Err("cargo-fuzz is missing: run `cargo install cargo-fuzz`".to_owned());
     }
     let (mut failed, mut summary) = (Vec::new(), String::new());
     for target in targets {
@@ -124,9 +120,8 @@ fn targets(top: &Path) -> Result<Vec<String>, String> {
 
 fn fuzz(top: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new("cargo");
-    // The fuzzer needs another toolchain than the one that runs this program.
-    command.env_remove("RUSTUP_TOOLCHAIN").env_remove("CARGO").current_dir(top);
-    command.args(["+nightly", "fuzz"]).args(arguments);
+    // The flag for the sanitizer is not stable.
+    command.env("RUSTC_BOOTSTRAP", "1").current_dir(top).arg("fuzz").args(arguments);
     command
 }
 

@@ -62,7 +62,7 @@ impl Source {
 
     /// Makes the whole file count as a test.
     pub(crate) fn mark_as_test(&mut self) {
-        self.tests = vec![1..=usize::MAX];
+        self.tests = Vec::from([RangeInclusive::new(1, usize::MAX)]);
         self.paths.clear();
     }
 

@@ -108,9 +108,6 @@ fn build(commit: &str, programs: &[Program]) -> Result<Vec<PathBuf>, String> {
     git(&["clone", "--quiet", "--shared", "--no-checkout", &top()?, &path])?;
     git(&["-C", &path, "checkout", "--quiet", "--detach", commit])?;
     set_version(&source.join("Cargo.toml"), commit)?;
-    // Dependencies as in the current tests, which have often been built before.
-    fs::copy(Path::new(&top()?).join("Cargo.lock"), source.join("Cargo.lock"))
-        .map_err(|error| format!("cannot copy Cargo.lock: {error}"))?;
     let profile = "profile.dev.debug=false";
     let names = programs.iter().flat_map(|program| ["--bin", program.name]);
     let built =

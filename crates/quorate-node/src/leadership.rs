@@ -92,7 +92,7 @@ impl Leadership {
                 biased;
                 Ok(()) = leader.changed() => {}
                 Ok(()) = server.changed() => {}
-                else => return std::future::pending().await,
+                else => std::future::pending().await,
             }
         }
     }

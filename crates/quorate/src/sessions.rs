@@ -130,11 +130,7 @@ mod request_id_serde {
                 return serializer.collect_str(self);
             }
             let fields = [self.client, self.session.into(), self.number, self.after];
-            let mut bytes = [0; 32];
-            for (place, field) in bytes.chunks_exact_mut(8).zip(fields) {
-                place.copy_from_slice(&field.to_le_bytes());
-            }
-            serializer.serialize_bytes(&bytes)
+            serializer.serialize_bytes(fields.map(u64::to_le_bytes).as_flattened())
         }
     }
 

@@ -163,7 +163,7 @@ async fn shake_hands(kind: u8, bytes: &[u8]) {
         let connection = Connection::unsecured(stream);
         let met = if kind & 4 == 4 {
             let carries_raft = kind & 8 == 8;
-            acceptor.dial(connection, Some(&expected).filter(|_| kind & 16 == 16), carries_raft).await
+            acceptor.dial(connection, (kind & 16 == 16).then_some(&expected), carries_raft).await
         } else {
             acceptor.accept(connection).await
         };

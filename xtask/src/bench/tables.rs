@@ -4,7 +4,7 @@ use std::process::Command;
 
 use super::Bench;
 
-pub(super) const HELP: &str = "  tables        durable inserts at three processes on tables, in memory and on hiqlite, by number of clients; needs Rust 1.95\n";
+pub(super) const HELP: &str = "  tables        durable inserts at three processes on tables, in memory and on hiqlite, by number of clients\n";
 
 /// The numbers of clients that `--only` selects.
 pub(super) fn selected(only: &str) -> Vec<u64> {

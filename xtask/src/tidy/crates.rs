@@ -9,8 +9,6 @@ use crate::repo::{Crate, Repo};
 
 const INHERITED: &[&str] =
     &["package.version", "package.edition", "package.rust-version", "package.license", "lints"];
-/// The crate that needs a newer Rust than the workspace, for lsm-tree.
-const NEWER_RUST: &str = "quorate-tables";
 /// What a published crate may pin to an exact version, each with the dependencies that are released together with it.
 const PINNED: &[&[&str]] = &[&["lsm-tree", "byteview", "sfa"]];
 /// Keys and files that a published crate needs.
@@ -48,7 +46,6 @@ fn inherited(repo: &Repo, findings: &mut Findings) {
     for each in &repo.crates {
         let keys =
             INHERITED.iter().copied().filter(|key| !each.get(key).is_some_and(|it| is_set(it, "workspace")));
-        let keys = keys.filter(|key| *key != "package.rust-version" || each.name() != NEWER_RUST);
         // Cargo leaves a dev-dependency without a version out of the package. So a crate can be published before
         // those that its tests use, and its tests can use the crate itself with other features.
         let is_local = |value: &Value| value.get("path").is_some() && value.get("version").is_none();

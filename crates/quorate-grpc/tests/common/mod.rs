@@ -277,7 +277,7 @@ impl SnapshotSource for TestSnapshot {
         let offset = offset as usize;
         buffer.copy_from_slice(&self.content[offset..offset + buffer.len()]);
         let take = |left: &Arc<AtomicUsize>| {
-            left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_err()
+            left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_err()
         };
         if self.reads_left.as_ref().is_some_and(take)
             && let Some(byte) = buffer.last_mut()

@@ -96,7 +96,7 @@ async fn a_backup_ends_during_steady_creation() {
     let place = Place::new();
     let [fleet] = fleets(&place).await;
     let creation = async {
-        for group in 1.. {
+        for group in 1..u64::MAX {
             create(&fleet, group, &[1]).await;
         }
     };

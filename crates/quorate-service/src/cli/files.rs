@@ -243,7 +243,7 @@ pub(crate) fn unwritable(name: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::io::Read as _;
-    use std::os::unix::fs::{FileTypeExt as _, symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 

@@ -211,8 +211,7 @@ impl Files {
             return Ok(None);
         }
         let content = fs::read(self.dir.join(name))?;
-        let numbers: Vec<u64> =
-            content.chunks_exact(8).map(|number| u64::from_le_bytes(number.try_into().unwrap())).collect();
+        let numbers: Vec<u64> = content.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         match numbers[..] {
             [a, b, c, sum] if sum == checksum(&content[..24]) => Ok(Some([a, b, c])),
             _ => Err(io::Error::other(format!("`{name}` is broken"))),

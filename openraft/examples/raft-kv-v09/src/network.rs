@@ -49,6 +49,7 @@ pub struct Peer {
 
 impl Peer {
     /// Sends a request. After `Unreachable` the library waits before it retries.
+    #[expect(clippy::result_large_err, reason = "the error is that of the library's trait")]
     async fn call<T: DeserializeOwned, E: Error + DeserializeOwned>(
         &self,
         path: &str,

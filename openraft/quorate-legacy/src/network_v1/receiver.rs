@@ -121,7 +121,7 @@ where
                 let name = req.meta.snapshot_id.clone();
                 let snapshot = Snapshot { meta: req.meta.into_meta(), snapshot: whole.data };
                 let response = self.install_full_snapshot(req.vote.clone(), snapshot).await?;
-                slot.installed = Some(name).filter(|_| response.vote == req.vote);
+                slot.installed = (response.vote == req.vote).then_some(name);
                 Ok(response.into())
             }
             None => Ok(InstallSnapshotResponse { vote }),
