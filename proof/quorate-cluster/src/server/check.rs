@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::acts::Workload;
+use crate::divergence::application::deployment;
 use crate::promise::{Promise, Trouble, fail, overdue};
 use crate::server::idle::IDLE_PROBE_INTERVAL;
 use crate::server::machine::FreeSpace;
@@ -204,6 +205,9 @@ impl World {
 
     /// The promise that is broken if this machine never serves.
     fn must_answer(&mut self, number: u8) -> Option<Promise> {
+        if self.has_diverged(number) {
+            return None;
+        }
         let serving = self.serving();
         if self.is_among(number, &serving) {
             return Some(Promise::Serves);
@@ -217,6 +221,16 @@ impl World {
         let is_healthy = self.machine(number).is_healthy(FreeSpace::Plenty) && self.excuse(number).is_none();
         let has_quorum = self.shares_cluster(&uid, &serving);
         (is_new && is_healthy && has_quorum && !self.is_stranded(number)).then_some(Promise::Joins)
+    }
+
+    /// Whether a machine has the alarm `diverged`, and so need not serve. Each report is checked for a false one.
+    fn has_diverged(&mut self, number: u8) -> bool {
+        deployment(|all| all.defect.is_some() || all.is_blurred)
+            && self
+                .report(number)
+                .ok()
+                .flatten()
+                .is_some_and(|it| it.alarms.iter().any(|(kind, _)| kind == "diverged"))
     }
 
     /// Whether one of these members is in the cluster of a node, or may be. After a restore or a recovery, the members that serve may

@@ -96,7 +96,8 @@ impl Response {
     }
 
     fn parse(answer: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(answer).ok()?;
+        // A backup is no text.
+        let text = String::from_utf8_lossy(answer);
         let (head, body) = text.split_once("\r\n\r\n")?;
         let status = head.split(' ').nth(1)?.parse().ok()?;
         Some(Self {
