@@ -81,6 +81,7 @@ fn metrics(bytes: &[u8], json: bool) {
         read(&write(&value, json), json).expect("an encoded value can be decoded");
     for metrics in [&mut value, &mut again] {
         metrics.last_quorum_acked = None;
+        metrics.last_leader_contact = None;
         metrics.heartbeat = None;
     }
     assert_same(&format!("{again:?}"), &format!("{value:?}"));
