@@ -13,7 +13,7 @@ x-node: &node
   image: quorate
   restart: unless-stopped
   environment: {QUORATE_CA: /tls/ca.pem}
-  # A leader transfers leadership before it stops.
+  # A node transfers leadership, and serves until its clients have left.
   stop_grace_period: 30s
   depends_on:
     certificates:

@@ -75,7 +75,7 @@ spec:
     metadata:
       labels: {app: quorate}
     spec:
-      # A leader transfers leadership before it stops.
+      # A node transfers leadership, and serves until its clients have left.
       terminationGracePeriodSeconds: 30
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname

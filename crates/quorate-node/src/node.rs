@@ -872,6 +872,12 @@ impl<S: StateMachine> Node<S> {
         self.abort().await;
     }
 
+    /// The first step of [`shutdown`](Self::shutdown): transfers leadership, and declines it from now on. The node still serves, so call
+    /// this while your clients move to other members. Cancellation safe.
+    pub async fn prepare_shutdown(&self) {
+        self.inner.transfer.prepare_stop().await;
+    }
+
     /// Stops the node at once, as a crash would, without transferring leadership. Returns when its files and its port
     /// are released. Idempotent.
     pub async fn abort(&self) {

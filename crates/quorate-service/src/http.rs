@@ -25,6 +25,7 @@ mod metrics;
 mod nested;
 mod pace;
 mod page;
+mod planned_stop;
 pub(crate) mod query;
 mod reconnect;
 mod revocable;
@@ -55,6 +56,7 @@ use self::authorize::Authorizer;
 use self::error::ApiError;
 use self::listener::ConnectionLimits;
 use self::memory::Memory;
+pub(crate) use self::planned_stop::PlannedStop;
 use self::websites::OriginGuard;
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
@@ -95,6 +97,7 @@ struct Routes {
     /// The thread that serves new connections while it has time.
     thread: OnceLock<Arc<ProtocolThread>>,
     connections: OnceLock<(Arc<Semaphore>, usize)>,
+    stop: Arc<PlannedStop>,
     starting: Router,
     full: Router,
 }
@@ -137,6 +140,7 @@ impl Server {
                 authorizer,
                 self.memory.clone(),
                 self.backups.clone(),
+                self.routes.stop.clone(),
                 self.closing.subscribe(),
             );
             self.show_limits(&app);
@@ -205,6 +209,10 @@ impl Server {
         self.backups.clone()
     }
 
+    pub(crate) fn planned_stop(&self) -> Arc<PlannedStop> {
+        self.routes.stop.clone()
+    }
+
     /// Stops accepting connections, ends streams and tasks, and waits for the requests in progress.
     pub async fn close(self) {
         self.closing.send_replace(true);
@@ -232,6 +240,7 @@ impl Routes {
             node: OnceLock::new(),
             thread: OnceLock::new(),
             connections: OnceLock::new(),
+            stop: Arc::new(PlannedStop::new()),
             starting,
             full,
         }
@@ -245,6 +254,7 @@ impl Routes {
             node: OnceLock::new(),
             thread: OnceLock::new(),
             connections: OnceLock::new(),
+            stop: Arc::new(PlannedStop::new()),
             starting: router.clone(),
             full: router,
         }
@@ -253,6 +263,7 @@ impl Routes {
     /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
     /// having too many clients.
     fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
+        self.stop.note_request(request.uri().path());
         let router = match self.node.get() {
             _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
             Some((guard, node)) => match guard.check(request.method(), request.headers()) {

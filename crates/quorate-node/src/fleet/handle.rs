@@ -167,10 +167,20 @@ impl<S: StateMachine> Fleet<S> {
 
     /// Transfers all leaderships, for up to an election timeout, and then stops the node.
     pub async fn shutdown(&self) {
-        let mut budget = self.client.retry_budget(self.client.setup.options.election_timeout_max);
-        while self.client.request(DriverRequest::Leave).await == Some(true) && budget.pause().await {}
+        self.transfer_groups().await;
         self.node().shutdown().await;
         self.stopped().await;
+    }
+
+    /// As [`Node::prepare_shutdown`], for the catalog and all groups.
+    pub async fn prepare_shutdown(&self) {
+        self.transfer_groups().await;
+        self.node().prepare_shutdown().await;
+    }
+
+    async fn transfer_groups(&self) {
+        let mut budget = self.client.retry_budget(self.client.setup.options.election_timeout_max);
+        while self.client.request(DriverRequest::Leave).await == Some(true) && budget.pause().await {}
     }
 
     /// Stops the node at once. The other nodes elect new leaders as after a crash.

@@ -1,11 +1,11 @@
 //! Normal operation: the commands of clients, and orderly stops.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_server::api::{Done, MemberId};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, LONG, Writer};
+use crate::cluster::{Cluster, LONG, Writer, until};
 
 #[tokio::test]
 async fn a_cluster_of_three_serves_every_command() {
@@ -60,6 +60,55 @@ async fn a_leader_transfers_leadership_on_demand_at_sigterm_and_before_its_remov
     assert_eq!(cluster.server(heir).ended().await, Some(8), "it is no longer a member");
     heir_of(&cluster, heir).await;
     cluster.put("after", "1").await;
+}
+
+/// Sends puts until the node refuses a connection.
+async fn put_until_refused(address: String) {
+    let client = reqwest::Client::new();
+    loop {
+        let begun = Instant::now();
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        match client.put(format!("http://{address}/v1/kv/a")).body("1").send().await {
+            Ok(response) => {
+                assert_eq!(response.error_for_status().unwrap().bytes().await.unwrap().first(), Some(&b'{'))
+            }
+            Err(error) if error.is_connect() => return,
+            // On a busy machine, this client may pause for so long that it counts as gone.
+            Err(error) => return assert!(begun.elapsed() > Duration::from_millis(500), "{error:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_stop_fails_no_request_of_busy_clients() {
+    let mut cluster = Cluster::steady(3).await;
+    let leader = cluster.leader().await;
+    let address = cluster.server(leader).client_addr.clone();
+    let clients = [(); 4].map(|()| tokio::spawn(put_until_refused(address.clone())));
+    until("the clients write", async || cluster.get("a").await.is_some()).await;
+
+    cluster.server(leader).signal("TERM").await;
+    for client in clients {
+        client.await.unwrap();
+    }
+    assert_eq!(cluster.server(leader).ended().await, Some(0));
+    heir_of(&cluster, leader).await;
+}
+
+#[tokio::test]
+async fn a_second_signal_stops_a_node_at_once() {
+    let mut cluster = Cluster::of(1).await;
+    let server = cluster.server(1);
+    server.kill().await;
+    let mut lines = server.start_listening();
+    server.caught_up().await;
+
+    // Both signals arrive before the node can act on the first.
+    for signal in ["STOP", "TERM", "INT", "CONT"] {
+        server.signal(signal).await;
+    }
+    while !lines.next_line().await.unwrap().expect("the process ended").contains("a second signal") {}
+    assert_eq!(server.ended().await, Some(0));
 }
 
 /// A watch misses nothing and reports its progress, even if its keys did not change for longer than changes are kept.

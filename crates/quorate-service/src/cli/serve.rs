@@ -11,7 +11,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{Stream, StreamExt as _, poll_fn};
+use futures_util::stream::{Stream, StreamExt as _, poll_fn, select};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::{Host, Listener};
@@ -130,12 +130,20 @@ pub(crate) async fn run(application: &dyn Application, args: ServeArgs) -> Resul
     let _logger = Logger::start(traces.as_ref())?;
     follow_memory_limit(&settings);
     let end = pin!(end(exit_with_stdin)?);
+    let second_signal = stop_signals()?.skip(1).into_future();
     // From now on, SIGHUP does not end the process, also while a long log is read.
     let mut hangup = signal(SignalKind::hangup())?;
     let hangups = &mut poll_fn(|context| hangup.poll_recv(context));
     // The connections and the driver of many groups have work for several threads, and their states have their own.
     let thread = (!application.has_groups()).then(ProtocolThread::start).transpose()?.map(Arc::new);
-    let outcome = run_until(application, &options, settings, thread.as_ref(), end, hangups).await;
+    let outcome = tokio::select! {
+        biased;
+        outcome = run_until(application, &options, settings, thread.as_ref(), end, hangups) => outcome,
+        _ = second_signal => {
+            warn!("stopping at once after a second signal; the data is safe");
+            return Ok(());
+        }
+    };
     if let Some(traces) = traces {
         traces.finish().await;
     }
@@ -230,10 +238,14 @@ async fn serve(
     open(&server, &hosted, options, settings, state);
     announce(application.name(), settings, hosted.node(), &client_addr);
 
+    let stop = async {
+        end.await;
+        server.planned_stop().run(&*hosted).await;
+    };
     let outcome = tokio::select! {
         () = reload_on_signal(hosted.node(), thread, hangup) => Ok(None),
         outcome = supervise(&server, &*hosted, options, settings) => outcome,
-        () = &mut end => Ok(None),
+        () = stop => Ok(None),
     };
     info!("stopping: finishing requests, transferring leadership");
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
@@ -497,10 +509,19 @@ async fn bind(address: &str) -> Result<Listener, Failure> {
     }
 }
 
-/// Returns a future that completes when the process should stop: on a signal, or at the end of standard input.
-fn end(with_stdin: bool) -> Result<impl Future<Output = ()>, Failure> {
+/// Has an item for each SIGTERM and SIGINT from now on.
+fn stop_signals() -> Result<impl Stream<Item = ()> + Unpin, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(select(
+        poll_fn(move |context| terminate.poll_recv(context)),
+        poll_fn(move |context| interrupt.poll_recv(context)),
+    ))
+}
+
+/// Returns a future that completes when the process should stop: on a signal, or at the end of standard input.
+fn end(with_stdin: bool) -> Result<impl Future<Output = ()>, Failure> {
+    let mut signals = stop_signals()?;
     let (input_open, input_ended) = oneshot::channel::<()>();
     if with_stdin {
         // Use a thread, because a blocking read cannot be cancelled. It ends with the process.
@@ -513,8 +534,7 @@ fn end(with_stdin: bool) -> Result<impl Future<Output = ()>, Failure> {
     }
     Ok(async move {
         tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+            _ = signals.next() => {}
             _ = input_ended, if with_stdin => {}
         }
     })

@@ -18,6 +18,7 @@ use super::delegated_auth::DelegatedAuthorization;
 use super::error::ApiError;
 use super::memory::Memory;
 use super::page::Live;
+use super::planned_stop::PlannedStop;
 use crate::api::{CLUSTER_HEADER, LEADER_HEADER, LEADER_ID_HEADER, REQUEST_HEADER, TIMEOUT_HEADER};
 use crate::application::{Hosted, Profile};
 use crate::backups::Backups;
@@ -39,6 +40,7 @@ pub struct AppInner {
     pub(super) memory: Arc<Memory>,
     pub(super) live: Live,
     pub(super) backups: Arc<Backups>,
+    pub(super) stop: Arc<PlannedStop>,
     pub(crate) closing: Receiver<bool>,
 }
 
@@ -49,6 +51,7 @@ impl App {
         authorizer: Authorizer,
         memory: Arc<Memory>,
         backups: Arc<Backups>,
+        stop: Arc<PlannedStop>,
         closing: Receiver<bool>,
     ) -> Self {
         let node = hosted.node().clone();
@@ -65,6 +68,7 @@ impl App {
             memory,
             live: Live::default(),
             backups,
+            stop,
             closing,
         }))
     }

@@ -127,6 +127,7 @@ pub(super) async fn serve(
     let mut connections = JoinSet::new();
     let mut is_failing = false;
     let mut closed = pin!(closed(closing.clone()));
+    let mut port_closed = pin!(routes.stop.port_closed());
     loop {
         // Further connections wait in the queue of the operating system, where they use no descriptor of this process.
         let accepted = async {
@@ -137,6 +138,8 @@ pub(super) async fn serve(
             biased;
             () = &mut closed => break,
             accepted = accepted => accepted,
+            // Last, because the system resets each connection that is still in its queue.
+            () = &mut port_closed => break,
         };
         while connections.try_join_next().is_some() {}
         match accepted {
@@ -253,6 +256,8 @@ async fn answer(
     let (timeouts, client, turn) = (limits.timeouts, stream.client, stream.turn.clone());
     let is_endless = stream.is_endless.clone();
     let is_endless = &is_endless;
+    let stop = routes.stop.clone();
+    let stop = &stop;
     let answer = service_fn(move |mut request: hyper::Request<Incoming>| {
         turn.fetch_add(1, Ordering::Relaxed);
         is_endless.store(false, Ordering::Relaxed);
@@ -263,7 +268,7 @@ async fn answer(
         async move {
             let mut response = handled.await?;
             let has_rest = has_rest.load(Ordering::Relaxed);
-            complete_head(&mut response, has_rest);
+            complete_head(&mut response, has_rest || stop.has_begun());
             is_endless.store(is_stream_of_events(&response), Ordering::Relaxed);
             // The rest of a body is not the head of another request.
             turn.fetch_add(u64::from(!has_rest), Ordering::Relaxed);
@@ -294,12 +299,12 @@ fn is_stream_of_events(response: &Response) -> bool {
         && response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == "text/event-stream")
 }
 
-/// Adds the headers that all responses have.
-pub(super) fn complete_head(response: &mut Response, has_rest: bool) {
+/// Adds the headers that all responses have. The connection ends after a response that `is_last`.
+pub(super) fn complete_head(response: &mut Response, is_last: bool) {
     let headers = response.headers_mut();
     // Some caches keep responses that do not forbid it, and would return old values for linearizable reads.
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    if has_rest {
+    if is_last {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 }

@@ -45,7 +45,7 @@ impl Server {
             let request = request.map(|body| TimedBody::body(body, timeouts, &Arc::default()));
             let mut router = routes.of(&request, true);
             let Ok(mut response) = router.call(request).await;
-            complete_head(&mut response, false);
+            complete_head(&mut response, routes.stop.has_begun());
             response
         };
         // The page has relative links, so its path must end in a slash.

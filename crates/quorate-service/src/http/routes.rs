@@ -191,6 +191,9 @@ async fn healthz(State(app): State<App>, headers: HeaderMap) -> Response {
 /// Readiness check: the node has caught up with a leader that can commit, so have the replicas of its groups, and its disks work. Lists the alarms;
 /// most do not make it fail.
 async fn readyz(State(app): State<App>, headers: HeaderMap) -> Response {
+    if app.stop.has_begun() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n").into_response();
+    }
     let role = app.node.role();
     if matches!(role, Role::Uninitialized | Role::Stopped) {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{role}\n")).into_response();

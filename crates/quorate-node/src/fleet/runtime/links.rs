@@ -92,7 +92,7 @@ pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) lacks_memory: bool,
     pub(crate) hangs: bool,
-    /// It loads states after its start, or its disk is too slow to win the election after a transfer.
+    /// It loads states after its start, it is stopping, or its disk is too slow to win the election after a transfer.
     pub(crate) declines_transfers: bool,
 }
 
@@ -572,7 +572,7 @@ impl Links {
         now: Time,
         stream: StreamId,
         is_full: bool,
-        is_loading: bool,
+        declines_transfers: bool,
     ) {
         if let Some(inbound) = self.inbound.get_mut(&stream) {
             inbound.heard = now;
@@ -584,7 +584,7 @@ impl Links {
         if self.own_memory_is_full {
             self.respond(stream, &LinkResponse::MEMORY_FULL);
         }
-        if is_loading || self.own_disk_is_slow {
+        if declines_transfers || self.own_disk_is_slow {
             self.respond(stream, &LinkResponse::DECLINES_TRANSFERS);
         }
         if is_full {

@@ -17,7 +17,7 @@ use super::{
 use crate::application::{Application, Hosted};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::place;
-use crate::http::{Server, closed};
+use crate::http::{PlannedStop, Server, closed};
 use crate::path_prefix::is_prefix;
 use crate::threads::ProtocolThread;
 
@@ -43,6 +43,7 @@ pub struct Embedded<H> {
     handle: H,
     hosted: Arc<dyn Hosted>,
     router: Router,
+    stop: Arc<PlannedStop>,
     closing: Sender<bool>,
     supervisor: JoinHandle<Result<Option<StopReason>, Failure>>,
     _thread: Option<Arc<ProtocolThread>>,
@@ -64,14 +65,23 @@ impl<H: Send + 'static> Embedded<H> {
 
     /// Returns the future for axum's `with_graceful_shutdown`. It completes after `signal`, or once the node or a task has failed.
     ///
-    /// It ends the tasks and the streams of the service; axum would wait forever for an open page. The node still serves the remaining requests.
+    /// After the signal, the node first stops being ready, transfers leadership, and serves until the clients of [`router`](Self::router)
+    /// have left, for up to 11 seconds.
+    ///
+    /// It then ends the tasks and the streams of the service; axum would wait forever for an open page. The node still serves the remaining requests.
     pub fn close_on<F: Future>(&self, signal: F) -> impl Future<Output = ()> + use<H, F> {
         let closing = self.closing.clone();
+        let stop = self.stop.clone();
+        let hosted = self.hosted.clone();
         async move {
+            let clients_left = async {
+                signal.await;
+                stop.run(&*hosted).await;
+            };
             tokio::select! {
                 biased;
                 () = closed(closing.subscribe()) => {}
-                _ = signal => closing.send_modify(|closing| *closing = true),
+                () = clients_left => closing.send_modify(|closing| *closing = true),
             }
         }
     }
@@ -156,6 +166,7 @@ impl<H: Send + 'static> Embedded<H> {
         tracing::info!("node {} serves clients on {client_addr}", settings.id);
         let (router, closed, supervised) =
             (server.router(prefix), closed(closing.subscribe()), hosted.clone());
+        let stop = server.planned_stop();
         let supervisor = spawn(None, async move {
             let outcome = tokio::select! {
                 biased;
@@ -165,7 +176,7 @@ impl<H: Send + 'static> Embedded<H> {
             server.close().await;
             outcome
         });
-        Ok(Self { handle, hosted, router, closing, supervisor, _thread: thread })
+        Ok(Self { handle, hosted, router, stop, closing, supervisor, _thread: thread })
     }
 }
 

@@ -100,7 +100,7 @@ impl FleetDriver {
                 self.context.now,
                 stream,
                 !self.context.setup.log.has_space(),
-                self.context.loading.is_in_use(),
+                self.context.loading.is_in_use() || self.context.is_leaving,
             ),
             LinkRequest::StopCoalescing { to, from } => {
                 self.wake(to, |replica, _| replica.leader_stopped_coalescing(stream, from));
