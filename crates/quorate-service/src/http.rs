@@ -263,7 +263,6 @@ impl Routes {
     /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
     /// having too many clients.
     fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
-        self.stop.note_request(request.uri().path());
         let router = match self.node.get() {
             _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
             Some((guard, node)) => match guard.check(request.method(), request.headers()) {

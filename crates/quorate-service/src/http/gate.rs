@@ -27,6 +27,8 @@ pub(super) struct Gate {
     pub(super) app: App,
     pub(super) table: TermsTable,
     pub(super) admission: Admission,
+    /// False for the routes of operators. Their monitoring goes on asking a node that is not ready, and must not delay its stop.
+    pub(super) serves_clients: bool,
 }
 
 /// Whether a request needs free memory.
@@ -63,7 +65,7 @@ impl Service<Request> for GatedRoute {
     fn call(&mut self, mut request: Request) -> Self::Future {
         let shared = self.0.clone();
         Box::pin(async move {
-            let (Gate { app, table, admission }, route) = &*shared;
+            let (Gate { app, table, admission, serves_clients }, route) = &*shared;
             let terms = table(request.method(), route_of(&request));
 
             // First, or a client of another cluster would take its token for revoked, or follow a log-only node to this cluster's leader.
@@ -74,6 +76,7 @@ impl Service<Request> for GatedRoute {
                 return Ok(refusal);
             }
 
+            let _delays_stop = serves_clients.then(|| app.stop.client_request());
             let admitted = match admission {
                 Admission::Required => admit(app, &terms, &mut request),
                 Admission::Waived => Ok(count(app, &request)),

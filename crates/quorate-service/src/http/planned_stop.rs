@@ -5,12 +5,12 @@
 //! when no request has come for a moment. A node without clients does not wait at all.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::select;
 use tokio::sync::watch::Sender;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::closed;
 use crate::application::Hosted;
@@ -21,18 +21,18 @@ const QUIET: Duration = Duration::from_secs(1);
 /// Maximum time for which the port stays open. By default, HAProxy takes up to six seconds to find that a server is not ready.
 const OPEN_MAX: Duration = Duration::from_secs(10);
 
-/// The beginnings of the paths that operators and their monitoring use. These go on asking a node that is not ready.
-const OPERATOR_PATHS: [&str; 7] =
-    ["/healthz", "/readyz", "/metrics", "/v1/status", "/v1/quorum", "/v1/live", "/v1/admin/"];
-
 #[derive(Debug)]
 pub(crate) struct PlannedStop {
     has_begun: AtomicBool,
     created: Instant,
     /// When the clients count as gone, in milliseconds since `created`.
     quiet_at_ms: AtomicU64,
+    requests_in_progress: AtomicUsize,
     is_port_closed: Sender<bool>,
 }
+
+/// Delays the stop until it is dropped, and for [`QUIET`] afterwards.
+pub(super) struct ClientRequest<'a>(&'a PlannedStop);
 
 impl PlannedStop {
     pub(super) fn new() -> Self {
@@ -40,6 +40,7 @@ impl PlannedStop {
             has_begun: AtomicBool::new(false),
             created: Instant::now(),
             quiet_at_ms: AtomicU64::new(0),
+            requests_in_progress: AtomicUsize::new(0),
             is_port_closed: Sender::new(false),
         }
     }
@@ -67,21 +68,19 @@ impl PlannedStop {
     }
 
     async fn until_quiet(&self) {
-        loop {
-            let quiet_at = self.created + Duration::from_millis(self.quiet_at_ms.load(Ordering::Relaxed));
-            if Instant::now() >= quiet_at {
-                return;
-            }
-            sleep_until(quiet_at).await;
+        while !self.is_quiet() {
+            sleep(QUIET / 10).await;
         }
     }
 
-    pub(super) fn note_request(&self, path: &str) {
-        // HAProxy's default check asks for `/`.
-        if path != "/" && !OPERATOR_PATHS.iter().any(|start| path.starts_with(start)) {
-            let quiet_at = self.created.elapsed() + QUIET;
-            self.quiet_at_ms.store(quiet_at.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
-        }
+    fn is_quiet(&self) -> bool {
+        self.requests_in_progress.load(Ordering::Acquire) == 0
+            && self.created.elapsed() >= Duration::from_millis(self.quiet_at_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn client_request(&self) -> ClientRequest<'_> {
+        self.requests_in_progress.fetch_add(1, Ordering::Relaxed);
+        ClientRequest(self)
     }
 
     pub(super) fn has_begun(&self) -> bool {
@@ -94,34 +93,39 @@ impl PlannedStop {
     }
 }
 
+impl Drop for ClientRequest<'_> {
+    fn drop(&mut self) {
+        let quiet_at = self.0.created.elapsed() + QUIET;
+        self.0.quiet_at_ms.store(quiet_at.as_millis().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.0.requests_in_progress.fetch_sub(1, Ordering::Release);
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
-
     use super::*;
 
-    /// The time that a stop takes, if a request for `path` comes right before it, and further ones for `busy_for`.
-    async fn wait_with(path: &str, busy_for: Duration) -> Duration {
-        let (stop, begun) = (PlannedStop::new(), Instant::now());
-        stop.note_request(path);
+    /// The time that a stop takes beside a client that sends requests of these durations, with short pauses.
+    async fn wait_beside(requests: &[Duration]) -> Duration {
+        let stop = PlannedStop::new();
         let client = async {
-            while begun.elapsed() < busy_for {
-                sleep(QUIET / 4).await;
-                stop.note_request(path);
+            for duration in requests {
+                let request = stop.client_request();
+                sleep(*duration).await;
+                drop(request);
+                sleep(QUIET / 2).await;
             }
             std::future::pending::<()>().await;
         };
-        select(pin!(stop.until_clients_leave()), pin!(client)).await;
-        begun.elapsed()
+        select(pin!(client), pin!(stop.until_clients_leave())).await;
+        stop.created.elapsed()
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stop_waits_only_for_clients_and_only_for_a_limited_time() {
-        for path in ["/", "/readyz", "/metrics", "/v1/admin/init"] {
-            assert_eq!(wait_with(path, Duration::MAX).await, Duration::ZERO, "{path}");
-        }
-        assert_eq!(wait_with("/v1/kv/a", Duration::ZERO).await, QUIET);
-        assert_eq!(wait_with("/v1/kv/a", 3 * QUIET).await, 4 * QUIET);
-        assert_eq!(wait_with("/v1/kv/a", Duration::MAX).await, OPEN_MAX + QUIET);
+        assert_eq!(wait_beside(&[]).await, Duration::ZERO);
+        assert_eq!(wait_beside(&[Duration::ZERO; 5]).await, 3 * QUIET);
+        assert_eq!(wait_beside(&[6 * QUIET]).await, 7 * QUIET);
+        assert_eq!(wait_beside(&[Duration::ZERO; 100]).await, OPEN_MAX + QUIET);
     }
 }

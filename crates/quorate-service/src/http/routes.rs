@@ -110,7 +110,8 @@ pub(super) fn router(app: App) -> Router {
         .route("/v1/status", get(admin::status))
         .route("/v1/quorum", get(admin::quorum))
         .merge(strict(without_parameters, &app));
-    let waived = |table| Gate { app: app.clone(), table, admission: Admission::Waived };
+    let waived =
+        |table| Gate { app: app.clone(), table, admission: Admission::Waived, serves_clients: false };
     let metrics = Router::new()
         .route("/metrics", get(metrics::render))
         .method_not_allowed_fallback(no_method)
@@ -118,7 +119,9 @@ pub(super) fn router(app: App) -> Router {
     // An unknown path needs any token.
     let unknown =
         waived(|method, _| Terms { is_checked_once: false, ..Terms::new(method, Some(TokenRole::Read)) });
-    guard(admitted, &app, Terms::of_operators)
+    admitted
+        .method_not_allowed_fallback(no_method)
+        .layer(Gate { admission: Admission::Required, ..waived(Terms::of_operators) })
         .merge(metrics)
         .merge(files(app.profile))
         .route("/healthz", on(PROBE_METHODS, healthz))
@@ -133,7 +136,7 @@ pub(super) fn router(app: App) -> Router {
 
 /// Puts the check of tokens and the admission in front of routes.
 pub fn guard<S: Clone + Send + Sync + 'static>(routes: Router<S>, app: &App, table: TermsTable) -> Router<S> {
-    let gate = Gate { app: app.clone(), table, admission: Admission::Required };
+    let gate = Gate { app: app.clone(), table, admission: Admission::Required, serves_clients: true };
     routes.method_not_allowed_fallback(no_method).layer(gate)
 }
 
