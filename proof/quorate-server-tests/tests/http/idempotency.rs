@@ -10,7 +10,7 @@ async fn send(server: &Server, line: &str, headers: &[(&str, &str)], body: &str)
     let mut request =
         server.http.request(method.parse().unwrap(), format!("http://{}{path}", server.address));
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        request = request.header(*name, value.as_bytes());
     }
     let response =
         request.header("content-type", "application/json").body(body.to_owned()).send().await.unwrap();
