@@ -1,4 +1,4 @@
-//! The syncs that the slowest disk may still owe to the act `burst`. A write gets their time in addition to its limit.
+//! The syncs that the slowest disk may still owe to the act `burst`. A write or a change gets their time in addition to its limit.
 
 use std::time::Duration;
 

@@ -248,7 +248,7 @@ impl Play<'_> {
                 Ok(Ok(Err(GroupError::NotFound { .. }))) if removes => Ok(()),
                 failed => Err(format!("{change:?} on node {node} gives {failed:?}")),
             };
-        self.explained(group, until(promise, attempt).await).await
+        self.explained(group, within(TIMEOUT + self.backlog.time(), promise, attempt).await).await
     }
 
     pub(crate) async fn status(&self, node: Machine) -> Result<FleetStatus, String> {
