@@ -13,8 +13,8 @@ use crate::parse::name_of;
 use crate::surface::{Impl, Item, Kind, NON_EXHAUSTIVE, PRIVATE_FIELDS, Surface};
 use crate::ty::{Arg, Bound, Generics, Predicate, Ty};
 
-/// The supported versions of rustdoc's JSON format. Tested with the stable toolchain and a later one.
-const FORMATS: std::ops::RangeInclusive<u64> = 57..=60;
+/// The version of rustdoc's JSON format in Rust 1.100.
+const FORMAT: u64 = 61;
 
 /// The crates that re-exports may come from.
 #[derive(Default)]
@@ -45,12 +45,10 @@ impl Family {
             .map_err(|error| format!("{} is no JSON: {error}", file.display()))?;
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let format = json["format_version"].as_u64().unwrap_or_default();
-        if !FORMATS.contains(&format) {
+        if format != FORMAT {
             return Err(format!(
-                "rustdoc of this toolchain writes JSON of format {format}; this tool reads {} to {}. Run it with a \
-                 toolchain of that age (`cargo +1.95 xtask contract`), or look through `json.rs` and raise `FORMATS`",
-                FORMATS.start(),
-                FORMATS.end()
+                "rustdoc of this toolchain writes JSON of format {format}; this tool reads {FORMAT}. Run it with Rust 1.100, or look \
+                 through `json.rs` and raise `FORMAT`"
             ));
         }
         let paths = json["paths"].as_object().ok_or("JSON without `paths`")?;
