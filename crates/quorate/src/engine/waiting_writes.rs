@@ -29,7 +29,7 @@ use crate::types::responder::CoreResponder;
 /// A payload, and the client that waits for its result.
 pub(crate) type Write<C> = (<C as RaftTypeConfig>::Payload, Option<CoreResponder<C>>);
 
-pub(crate) type Writes<C> = SmallVec<Write<C>, 1>;
+pub(crate) type Writes<C> = SmallVec<[Write<C>; 1]>;
 
 /// Whether writes were added to the log, or the reason why not.
 type Entered<C> = Result<(), RaftError<C, ClientWriteError<C>>>;
@@ -180,7 +180,7 @@ pub(crate) fn propose_one<C: RaftTypeConfig>(
     let mut slot = engine.inbox.lock();
     let Some(capacity) = slot.capacity.checked_sub(1) else {
         drop(slot);
-        let offer = Submission { writes: Writes::<C>::from([write]), option: WriteOption::default() };
+        let offer = Submission { writes: Writes::<C>::from_buf([write]), option: WriteOption::default() };
         return Some(Box::pin(submit(engine, offer)));
     };
     let is_first = slot.writes.is_empty();

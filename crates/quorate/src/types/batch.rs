@@ -46,7 +46,7 @@ pub mod inline_batch {
 
     /// A batch that stores a single item without an allocation.
     #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct InlineBatch<T>(SmallVec<T, 1>);
+    pub struct InlineBatch<T>(SmallVec<[T; 1]>);
 
     impl<T> AsRef<[T]> for InlineBatch<T> {
         fn as_ref(&self) -> &[T] {
@@ -68,7 +68,7 @@ pub mod inline_batch {
 
     impl<T> IntoIterator for InlineBatch<T> {
         type Item = T;
-        type IntoIter = smallvec::IntoIter<T, 1>;
+        type IntoIter = smallvec::IntoIter<[T; 1]>;
 
         fn into_iter(self) -> Self::IntoIter {
             self.0.into_iter()
