@@ -14,6 +14,7 @@
 //! | `Send` becomes `OptionalSend`, `Sync` becomes `OptionalSync` | the same where the lists were made |
 //! | `async fn` becomes `fn -> impl Future` | the same to a caller |
 //! | `Send` is dropped from futures of functions with a body | auto traits leak |
+//! | `Infallible` of the standard library becomes `!` | it is an alias |
 //! | `Self` in an impl becomes the type | the same |
 
 use std::collections::BTreeMap;
@@ -264,6 +265,7 @@ impl<'a> Scope<'a> {
             Ty::Path { name, args } if args.is_empty() && name == "std::marker::Sync" => {
                 *name = "OptionalSync".to_owned();
             }
+            Ty::Path { name, .. } if name == "std::convert::Infallible" => *part = Ty::Never,
             Ty::Param(name) => {
                 if let Some(new) = self.names.get(name) {
                     *name = new.clone();
