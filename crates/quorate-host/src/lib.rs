@@ -1,4 +1,4 @@
-//! The host of a node: files, network, clocks, random numbers and threads, real or simulated.
+//! The host of a node: files, network, clocks, memory, random numbers and threads, real or simulated.
 //!
 //! [`Host::default`] is the host on which the calling code runs, as the time is that of the calling runtime. That is this machine,
 //! except in a process of a simulated world.
@@ -13,6 +13,7 @@ mod directory;
 pub mod file_system;
 pub mod fs;
 pub mod locked;
+pub mod memory;
 pub mod probe;
 mod real;
 #[cfg(feature = "testing")]

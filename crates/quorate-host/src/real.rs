@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::io::{self, IsTerminal as _, Read, Write};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -20,13 +21,16 @@ use tokio::net::TcpListener;
 use super::fs::{DirEntry, Metadata, OpenOptions};
 use super::probe::{self, DiskProbe};
 use super::system::{Handle, System};
-use super::{Connecting, Host, HostDirectory, Listener, clients};
+use super::{Connecting, Host, HostDirectory, Listener, clients, memory};
 
 struct Real {
     since: Instant,
     /// The system's monotonic clock at that instant. An [`Instant`] cannot be stored, or compared with one of another process.
     monotonic: Duration,
     boot: u64,
+    memory_limit: Option<u64>,
+    /// The memory that the program has set for its buffers, in bytes; 0 until it does.
+    buffer_memory: AtomicU64,
 }
 
 /// The file in which Linux has a random id for each boot.
@@ -40,7 +44,13 @@ pub(super) fn host() -> Arc<dyn System> {
         // Without the id, each start of a process counts as a reboot.
         let boot = id.map_or_else(rand::random, |id| id as u64);
         let monotonic = clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default();
-        Arc::new(Real { since: Instant::now(), monotonic, boot })
+        Arc::new(Real {
+            since: Instant::now(),
+            monotonic,
+            boot,
+            memory_limit: memory::system_limit(),
+            buffer_memory: AtomicU64::new(0),
+        })
     });
     HOST.clone()
 }
@@ -66,6 +76,21 @@ fn executable_digest(mut file: impl Read) -> io::Result<u64> {
 impl System for Real {
     fn has_threads(&self) -> bool {
         true
+    }
+
+    fn memory_limit(&self) -> Option<u64> {
+        self.memory_limit
+    }
+
+    fn buffer_memory(&self) -> Option<u64> {
+        match self.buffer_memory.load(Ordering::Relaxed) {
+            0 => self.memory_limit,
+            bytes => Some(bytes),
+        }
+    }
+
+    fn size_buffers_for(&self, bytes: u64) {
+        self.buffer_memory.store(bytes, Ordering::Relaxed);
     }
 
     fn has_terminal(&self) -> bool {

@@ -35,6 +35,14 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
         1
     }
     fn charge_step(&self) {}
+    fn memory_limit(&self) -> Option<u64> {
+        None
+    }
+    /// The memory to which each [`MemoryShare`](super::memory::MemoryShare) refers.
+    fn buffer_memory(&self) -> Option<u64> {
+        None
+    }
+    fn size_buffers_for(&self, _bytes: u64) {}
 
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;
     fn listen_for_clients(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>>;

@@ -31,7 +31,7 @@ use crate::state::application::command::{
 use crate::state::application::serde_snapshot::in_memory;
 use crate::state::application::state_machine::Snapshot;
 use crate::state::records::header::{FrozenState, read_header};
-use crate::state::records::idempotency::{KeyedRequest, request_digest};
+use crate::state::records::idempotency::{KeyRetention, KeyTerms, request_digest};
 use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_metadata::{decode_row, encode_row};
 use crate::state::records::raft_types::{AppliedPosition, EntryPayload, LogId, NodeConfig};
@@ -378,12 +378,13 @@ fn requests_of_cluster_version_6_are_written_and_read_as_their_golden_files() {
     let command = LogCommand::for_cluster::<u64>(&300, false, usize::MAX, 0).unwrap();
     let digest = request_digest::<u64>(&[300]).unwrap();
     let key = IdempotencyKey { part: 1, ..IdempotencyKey::new(None, "key").unwrap() };
+    let retention = KeyRetention { revision: 7, seconds: 60 };
     let commands = [
         ("digested", command.clone().with_digest(digest)),
         ("stamped", command.clone().with_empty_stamp().with_digest(digest)),
         (
             "next",
-            command.with_key(&KeyedRequest { key, digest, needs_time: false }).unwrap().after_previous(),
+            command.with_key(&key, digest, Some(KeyTerms { retention, follows_previous: true })).unwrap(),
         ),
     ];
     let replies = [

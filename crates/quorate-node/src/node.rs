@@ -185,9 +185,10 @@ impl<S: StateMachine> Node<S> {
 impl<S: StateMachine> Node<S> {
     /// As [`propose`](Self::propose), for a remote client that sends the same key with each copy of its request, to any node.
     ///
-    /// The first copy is applied, and the others get its response, concurrent ones too. The cluster keeps the key for one hour of
-    /// [cluster time](crate::Time), also in snapshots and backups. **After that, a copy may be applied again.** It keeps up to 200,000
-    /// keys, and 64 MiB of keys and responses. [`propose_for_client`](Self::propose_for_client) is faster, and has no such limit.
+    /// The first copy is applied, and the others get its response, concurrent ones too. The cluster keeps the key for its
+    /// [retention](Self::set_key_retention), by default one hour of [cluster time](crate::Time), also in snapshots and backups. **After
+    /// that, a copy may be applied again.** The keys and their responses have a share of the [memory](Builder::memory_bytes_max).
+    /// [`propose_for_client`](Self::propose_for_client) is faster, and needs no memory for each request.
     ///
     /// Copies are compared by their values, the names of their variants and fields, and the order of all sequences except a `HashSet`.
     /// A retry is also recognized after an upgrade that adds a field with a default, or reorders fields. If your own
@@ -196,7 +197,7 @@ impl<S: StateMachine> Node<S> {
     /// # Errors
     ///
     /// As [`propose`](Self::propose); an error says nothing about other copies. [`NotAccepted::KeyReused`] if the key came with
-    /// [another command](StateMachine::requested) before, [`NotAccepted::TooManyKeys`] and [`NotAccepted::TooManyKeyBytes`].
+    /// [another command](StateMachine::requested) before, and [`NotAccepted::KeysFull`].
     pub async fn propose_with_key(
         &self,
         key: IdempotencyKey,
@@ -722,6 +723,44 @@ impl<S: StateMachine> Node<S> {
     pub async fn raise_cluster_version(&self) -> Result<(), MembershipError> {
         let raise = MembershipChange::RaiseVersion(ClusterVersion::NEWEST.0);
         self.inner.change(raise, self.request_timeout()).await
+    }
+
+    /// The time for which the cluster keeps [idempotency keys](Self::propose_with_key).
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    pub async fn key_retention(&self) -> Result<Duration, ReadError> {
+        self.inner.reads.catch_up(self.request_timeout()).await?;
+        Ok(self.inner.local.state().keys().retention().duration())
+    }
+
+    /// Sets the time for which the cluster keeps [idempotency keys](Self::propose_with_key), also in all groups of a fleet. The default is
+    /// one hour. Works on any node. Idempotent.
+    ///
+    /// The setting also applies to the keys that are kept already. So a shorter one makes room at once, and a retry that comes later than
+    /// that after its first copy may be applied again.
+    ///
+    /// # Errors
+    ///
+    /// [`MembershipError::Invalid`] before cluster version 6, or unless `retention` is whole seconds, from one second to 30 days.
+    pub async fn set_key_retention(&self, retention: Duration) -> Result<(), MembershipError> {
+        let change = MembershipChange::SetKeyRetention(retention);
+        change.check()?;
+        let is_ready = || self.inner.local.state().cluster_version() >= ClusterVersion::V6;
+        if !is_ready() {
+            // This node may lag behind the raise. If it cannot catch up, the change below would fail too.
+            drop(self.inner.reads.catch_up(self.request_timeout()).await);
+        }
+        if !is_ready() {
+            let cause = format!(
+                "the key retention needs cluster version 6, and this node knows of version {}; check that the cluster runs, and complete \
+                 its upgrade",
+                self.cluster_version()
+            );
+            return Err(MembershipError::Invalid { cause });
+        }
+        self.inner.change(change, self.request_timeout()).await
     }
 
     /// Transfers leadership to a voter, and returns when that voter leads. Works on any node.

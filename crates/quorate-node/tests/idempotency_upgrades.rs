@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::marker::PhantomData;
 
 use quorate_node::errors::NotAccepted;
-use quorate_node::testing::TestCluster;
-use quorate_node::{Format, IdempotencyKey, ProposeError, StateMachine, Time};
+use quorate_node::testing::{Program, TestCluster};
+use quorate_node::{Builder, Format, IdempotencyKey, ProposeError, StateMachine, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -93,15 +93,19 @@ impl<const BYTES: usize> StateMachine for Pages<BYTES> {
 
 #[test]
 fn the_size_of_responses_limits_new_keys_but_not_a_replay() {
-    let mut cluster = TestCluster::start(1, 1, Pages::<1>::default);
+    let small = |_, builder: Builder| builder.memory_bytes_max(512 << 20);
+    let mut cluster = TestCluster::start(1, 1, Program::new(Pages::<1>::default).options(small));
     for key in 0..70 {
         send(&mut cluster, &key.to_string(), 0).unwrap();
     }
     cluster.kill(1);
-    let mut cluster = cluster.deploy(Pages::<1_000_000>::default);
+    let mut cluster = cluster.deploy(Program::new(Pages::<1_000_000>::default).options(small));
     cluster.restart(1);
     assert_eq!(cluster.read(|pages| pages.0).unwrap(), 70);
-    assert_eq!(send(&mut cluster, "new", 0).err(), Some(NotAccepted::TooManyKeyBytes.into()));
+    assert!(matches!(
+        send(&mut cluster, "new", 0),
+        Err(ProposeError::NotAccepted(NotAccepted::KeysFull { .. }))
+    ));
     assert!(send(&mut cluster, "0", 0).is_ok());
 }
 

@@ -28,6 +28,7 @@ mod identity;
 mod lifecycle;
 mod links;
 mod members;
+mod memory_budget;
 mod metrics;
 mod names;
 mod on_disk;

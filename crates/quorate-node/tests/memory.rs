@@ -14,7 +14,7 @@ use std::io::{self, Read, Write};
 use cap::Cap;
 use common::{DEADLINE, Place, within};
 use quorate_node::fleet::{Fleet, Placement};
-use quorate_node::{Builder, Node, Snapshot, StateMachine};
+use quorate_node::{Builder, IdempotencyKey, Node, Snapshot, StateMachine};
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -286,4 +286,53 @@ async fn a_serde_snapshot_of_a_single_node_is_streamed_by_name() {
         assert_eq!(read.unwrap(), (usize::from(has_entry), pieces));
     }
     MEMORY.set_limit(usize::MAX).unwrap();
+}
+
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Count(u64);
+
+impl StateMachine for Count {
+    type Command = ();
+    type Response = u64;
+
+    fn apply(&mut self, _index: u64, (): ()) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+}
+
+/// The bytes that a node with this many idempotency keys allocates at its start, and those that it counts for the keys.
+fn memory_with_keys(keys: usize) -> (usize, usize) {
+    let place = Place::new();
+    let run = || tokio::runtime::Runtime::new().unwrap();
+    run().block_on(async {
+        let node = within(builder(&place, 1).bootstrap().start(Count::default())).await.unwrap();
+        for batch in 0..keys / 500 {
+            let key = IdempotencyKey::new(Some(u64::MAX), &format!("{batch:036}")).unwrap();
+            within(node.propose_many_with_key(key, vec![(); 500])).await.unwrap();
+        }
+        within(node.snapshot()).await.unwrap();
+        within(node.shutdown()).await;
+    });
+
+    run().block_on(async {
+        let before = MEMORY.allocated();
+        let node = within(builder(&place, 1).start(Count::default())).await.unwrap();
+        let counted = async || {
+            let (metrics, name) = (node.prometheus(), "quorate_limit_used{limit=\"idempotency_bytes\"} ");
+            metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<usize>().ok()).unwrap()
+        };
+        let counted = common::fleet::eventually(counted, |bytes| *bytes > 0).await;
+        (MEMORY.allocated() - before, counted)
+    })
+}
+
+/// The share of the keys protects a node only if they take no more than they count.
+#[test]
+fn idempotency_keys_count_with_their_real_size() {
+    let _turn = TURN.blocking_lock();
+    let (few, many) = (memory_with_keys(500), memory_with_keys(10_500));
+    let (allocated, counted) = ((many.0 - few.0) / 10_000, (many.1 - few.1) / 10_000);
+    println!("{allocated} bytes are allocated for each key, and {counted} counted");
+    assert!(allocated <= counted && counted <= 96);
 }

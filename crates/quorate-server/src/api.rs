@@ -10,9 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 pub use quorate_service::api::{
     AttributesRequest, CLUSTER_HEADER, CONNECTION_IDLE_MAX, Done, ErrorBody, IDEMPOTENCY_HEADER, JoinRequest,
-    LEADER_HEADER, LEADER_ID_HEADER, MemberId, NewMember, NewToken, Outcome, REQUEST_HEADER, ReplaceRequest,
-    RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TIMEOUT_HEADER, TokenInfo, TokenList,
-    VotersRequest,
+    KeyRetention, LEADER_HEADER, LEADER_ID_HEADER, MemberId, NewMember, NewToken, Outcome, REQUEST_HEADER,
+    ReplaceRequest, RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TIMEOUT_HEADER, TokenInfo,
+    TokenList, VotersRequest,
 };
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

@@ -25,6 +25,9 @@ pub const LEASE_KEYS_MAX: usize = 1000;
 /// Maximum size of the keys of one lease, without their values, in bytes.
 pub const LEASE_BYTES_MAX: usize = 1024 * 1024;
 
+/// The memory of a lease or an expiring key beside its text, in bytes.
+const EXPIRY_OVERHEAD_BYTES: usize = 200;
+
 /// A token may hold so many times as much of these limits as is still free: three quarters, if there is no other one.
 pub(crate) const SHARE_TIMES: usize = 3;
 
@@ -316,6 +319,11 @@ impl Leases {
 }
 
 impl ExpiringUsage {
+    /// The memory that these leases and expiring keys take, also with a state on disk.
+    pub(crate) fn memory_bytes(self) -> u64 {
+        (self.bytes + self.count * EXPIRY_OVERHEAD_BYTES) as u64
+    }
+
     fn with(self, text: &str) -> Self {
         Self { count: self.count + 1, bytes: self.bytes + text.len() }
     }

@@ -36,9 +36,8 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// that expire, and version 3 no owners of these. The oldest version that holds the state is written, so that members of two releases write the same bytes.
 pub const SNAPSHOT_VERSION: u32 = 4;
 
-/// Memory for a pair besides its key and value, and for a lease or an expiry, in bytes.
+/// Memory for a pair besides its key and value, in bytes.
 const PAIR_OVERHEAD_BYTES: usize = 176;
-const EXPIRY_OVERHEAD_BYTES: usize = 200;
 
 /// The key-value state machine.
 #[derive(Debug, Default)]
@@ -623,8 +622,12 @@ impl StateMachine for KeyValue {
     }
 
     fn memory_bytes(&self) -> Option<u64> {
-        let (expiring, _) = self.leases.usage();
-        Some((self.map_bytes + expiring.bytes + expiring.count * EXPIRY_OVERHEAD_BYTES) as u64)
+        Some(self.map_bytes as u64 + self.leases.usage().0.memory_bytes())
+    }
+
+    /// One client that loads too much data must not end the leases of all others.
+    fn grows_memory(command: &Command) -> bool {
+        !Self::frees_space(command) && !command.is_renewal()
     }
 
     /// A stolen token can be revoked while the disks are full.
@@ -690,6 +693,10 @@ impl Command {
             }
             _ => self.keys().chain([&*token.prefix]).try_for_each(|key| token.permits(TokenRole::Write, key)),
         }
+    }
+
+    pub(crate) fn is_renewal(&self) -> bool {
+        matches!(KeyValue::requested(self), Some(Self::RenewLease(_)))
     }
 
     /// The keys that the command names.

@@ -138,6 +138,15 @@ pub struct RuleRequest {
     pub rule: QuorumRule,
 }
 
+/// The time for which the cluster keeps idempotency keys. As a request, it changes that time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRetention {
+    /// From 1 to 2,592,000. A request without it only asks for the present setting.
+    #[serde(default)]
+    pub seconds: Option<u64>,
+}
+
 /// Request to change the set of voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

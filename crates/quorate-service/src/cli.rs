@@ -104,6 +104,8 @@ pub enum Command {
     Member(admin::MemberCommand),
     /// Transfer leadership to another voter
     TransferLeader(admin::IdArgs),
+    /// Show for how long the cluster keeps idempotency keys, or change that
+    KeyRetention(admin::KeyRetentionArgs),
     /// Take a snapshot on the node at --server
     Snapshot,
     /// Write everything to a file, while the cluster runs
@@ -168,7 +170,11 @@ impl Command {
             | Self::Member(admin::MemberCommand::Refill(_) | admin::MemberCommand::Drain { .. }) => {
                 Reach::Long
             }
-            Self::Status(_) | Self::Member(_) | Self::TransferLeader(_) | Self::Token(_) => Reach::Short,
+            Self::Status(_)
+            | Self::Member(_)
+            | Self::TransferLeader(_)
+            | Self::KeyRetention(_)
+            | Self::Token(_) => Reach::Short,
         }
     }
 
@@ -185,6 +191,7 @@ impl Command {
             Self::Status(args) => status::run(global, &*application, args).await,
             Self::Member(command) => admin::member(global, application.has_groups(), command).await,
             Self::TransferLeader(args) => admin::transfer_leader(global, args).await,
+            Self::KeyRetention(args) => admin::key_retention(global, args).await,
             Self::Snapshot => admin::snapshot(global).await,
             Self::Backup(args) => backup::backup(global, &*application, args).await,
             Self::Restore(args) => backup::restore(global, application, args).await,

@@ -244,7 +244,8 @@ impl<S> Client<S> {
 
     /// Returns a client that sends this idempotency key with a write. Use it for one write: `client.with_key(id)?.propose(&command)`.
     ///
-    /// Without a key, a write is applied once for each call. With a key, it is applied once for all calls within an hour, also if another
+    /// Without a key, a write is applied once for each call. With a key, it is applied once for all calls within the key retention (by default an hour),
+    /// also if another
     /// process repeats it after a crash or after [`ClientError::OutcomeUnknown`]. Each call returns the first response. A different
     /// write with the same key and access token is refused.
     ///

@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::budget::MemoryShare;
+use quorate_host::memory::MemoryShare;
 
 /// Maximum number of client connections, if the descriptor limit allows as many.
 const CONNECTIONS_MAX: usize = 8192;
@@ -49,7 +49,7 @@ impl Connections {
         let reserved = RESERVED.min(limit / 2);
         let served = limit
             .saturating_sub(reserved)
-            .min(MemoryShare::CONNECTIONS.items(CONNECTIONS_MAX, CONNECTION_BYTES));
+            .min(MemoryShare::one_in(4).items(CONNECTIONS_MAX, CONNECTION_BYTES));
         Self { served, refused: (reserved / REFUSED_PART).max(1) }
     }
 }

@@ -20,7 +20,6 @@
 #[cfg(feature = "http")]
 pub use futures_util::future::BoxFuture;
 
-pub use crate::budget::MemoryShare;
 #[cfg(feature = "http")]
 pub use crate::{
     application::{Application, Gauge, Hosted, Profile, TokenChange, TokenRequest, TokenSource},
@@ -28,6 +27,7 @@ pub use crate::{
     descriptors::raise_descriptor_limit,
     service::tokens::MetadataTokens,
 };
+pub use quorate_host::memory::MemoryShare;
 
 #[cfg(feature = "http")]
 pub mod http {

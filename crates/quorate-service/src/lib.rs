@@ -44,7 +44,6 @@ mod application;
 #[cfg(feature = "http")]
 mod backups;
 #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only `serve` reads the memory limit"))]
-mod budget;
 #[cfg(feature = "http")]
 mod cli;
 #[cfg(feature = "http")]

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate_host::fs;
+use quorate_host::memory::MemoryShare;
 use quorate_node::fleet::Slot;
 
 use self::buffer::{SlotBuffers, SlotFiles};
@@ -27,7 +28,10 @@ pub(crate) use crate::engine::{Row, Slice};
 
 const MIB: usize = 1024 * 1024;
 
-/// Memory for blocks of the files, in bytes. The system caches further ones.
+/// The part of the memory that the cache may take, and that the changes which wait for the disk may.
+const SHARE: MemoryShare = MemoryShare::one_in(16);
+
+/// Maximum memory for blocks of the files, in bytes. The system caches further ones.
 const CACHE_BYTES: usize = 64 * MIB;
 
 /// Size of the changes in memory at which commits wait for the disk, in bytes. Simulated disks are small, so their files must be.
@@ -68,12 +72,15 @@ impl Database {
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, cause));
         }
-        let store = engine::open(folder, Layout::Slots, CACHE_BYTES)?;
+        let store = engine::open(folder, Layout::Slots, SHARE.bytes(CACHE_BYTES))?;
         let layers = store.layers();
         let directory = Directory::read(&*layers, folder)?;
         let buffers = SlotBuffers::new(&directory, layers);
-        let bytes_max =
-            if store.folder().is_some() { WAITING_BYTES_MAX } else { SIMULATED_WAITING_BYTES_MAX };
+        let bytes_max = if store.folder().is_some() {
+            SHARE.bytes(WAITING_BYTES_MAX)
+        } else {
+            SIMULATED_WAITING_BYTES_MAX
+        };
         let scheduler = Scheduler::new(SlotFiles::new(store, directory), buffers, bytes_max)?;
         Ok(Self(Arc::new(scheduler)))
     }
@@ -144,7 +151,7 @@ impl Database {
         self.0.admit_tombstones(commit.changes.tombstone_bytes())?;
 
         let mut state = self.0.admit(bytes)?;
-        if state.is_full && state.bytes() >= FULL_BYTES_MAX {
+        if state.is_full && state.bytes() >= MemoryShare::one_in(4).bytes(FULL_BYTES_MAX) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let effect = state.commit(commit)?;

@@ -401,6 +401,8 @@ verbs! {
     // `ticket node=1 group=2`: node 1 subscribes to group 2, and sends it two commands with a timer: one with a request id, one with a key.
     // Each check repeats them.
     Ticket "ticket node=<node> group=<n>" &[Fleet],
+    // As `ticket` under a short retention of keys, which is then raised and outlasted. Only without faults, and before all other tickets.
+    Retention "retention node=<node> group=<n>" &[Fleet],
     // The clocks of a node run faster or slower.
     ClockRate "clock-rate <node> speed=<n>%" &[Fleet],
     // The backup of a single node, with a timer and a time far behind the date, is divided among three groups with these voters. A further

@@ -68,7 +68,8 @@ pub enum AlarmKind {
     /// A replica of one of the node's [many groups](crate::fleet) has been unhealthy for five to ten seconds. The leader of the catalog
     /// raises it for all groups of the cluster, also for those without a running replica.
     IllGroups,
-    /// More than 70 % of a [limit](crate::Node::watch_limit) that all clients share is used.
+    /// More than 70 % of a [limit](crate::Node::watch_limit) that all clients share is used. Or new idempotency keys arrive so fast that they
+    /// will use that much of their memory within their retention.
     NearLimit,
     /// This node has [computed something else](crate::docs::divergence) from the log than other members, or than before its restart.
     Diverged,
@@ -122,7 +123,7 @@ impl AlarmKind {
 type Check = Arc<dyn Fn() -> Option<Alarm> + Send + Sync>;
 
 /// Share of a limit above which there is an alarm, in percent.
-const NEAR_LIMIT_PERCENT: u128 = 70;
+pub(crate) const NEAR_LIMIT_PERCENT: u128 = 70;
 
 /// How much of a limit is used.
 #[derive(Debug, Clone, Copy)]
@@ -165,6 +166,11 @@ impl AlarmChecks {
 }
 
 impl LimitUsage {
+    pub(crate) fn new(name: &'static str, advice: &'static str, used: u64, max: u64) -> Self {
+        let [used, max] = [used, max].map(|amount| amount.try_into().unwrap_or(usize::MAX));
+        Self { name, advice, used, max }
+    }
+
     /// The alarm, if usage exceeds `NEAR_LIMIT_PERCENT` of the limit.
     pub(crate) fn alarm(self) -> Option<Alarm> {
         let Self { name, advice, used, max } = self;

@@ -9,6 +9,7 @@ use crate::api::member::{EntryId, NodeId};
 use crate::api::status::Program;
 use crate::util::address::{check_address, check_client_address};
 use quorate_host::Host;
+use quorate_host::memory::MemoryShare;
 
 /// Longer timeouts are cut to this one, so that no deadline overflows.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
@@ -55,6 +56,7 @@ pub struct Builder {
     pub(crate) snapshot_keep: u64,
     pub(crate) log_bytes_min: u64,
     pub(crate) memory_bytes_max: Option<u64>,
+    pub(crate) has_own_in_flight_max: bool,
     pub(crate) skipped: Vec<EntryId>,
     pub(crate) accepted_command_type: Option<String>,
     pub(crate) insecure_peers: bool,
@@ -96,6 +98,10 @@ pub(crate) struct GroupLimits {
     pub(crate) learner_lag: u64,
 }
 
+fn default_in_flight_bytes() -> usize {
+    MemoryShare::one_in(16).bytes(64 * 1024 * 1024)
+}
+
 impl Builder {
     pub(crate) fn new(id: NodeId, data_dir: PathBuf, listen_addr: String) -> Self {
         Self {
@@ -120,7 +126,7 @@ impl Builder {
             limits: GroupLimits {
                 command_bytes: 2 * 1024 * 1024,
                 in_flight: 16_384,
-                in_flight_bytes: 64 * 1024 * 1024,
+                in_flight_bytes: default_in_flight_bytes(),
                 learner_lag: 1_000,
             },
             bind_timeout: Duration::from_secs(10),
@@ -128,6 +134,7 @@ impl Builder {
             snapshot_keep: 10_000,
             log_bytes_min: 64 * 1024 * 1024,
             memory_bytes_max: None,
+            has_own_in_flight_max: false,
             skipped: Vec::new(),
             accepted_command_type: None,
             insecure_peers: false,
@@ -351,13 +358,19 @@ impl Builder {
         self
     }
 
-    /// The memory that the process may use, in bytes. By default, there is no limit; a service sets that of its container or machine.
+    /// The memory that the process may use, in bytes. By default, this is the limit of its container or machine, or half that of `ulimit`.
+    /// All buffers and caches of Quorate that the process creates after this call take their size from it.
     ///
     /// A state that [reports its size](crate::StateMachine::memory_bytes) may take 25 % of it, because a snapshot needs a second copy. The states
-    /// of a fleet may take 50 %, with the largest ones counted twice. While a voter has more, it raises
-    /// [`NoMemory`](crate::AlarmKind::NoMemory), and only commands that [free space](crate::StateMachine::frees_space) are accepted.
+    /// of a fleet may take 50 %, with the largest ones counted twice. With a state that reports no size, the whole process may take
+    /// 40 %. While a voter has more, it raises [`NoMemory`](crate::AlarmKind::NoMemory), and commands that
+    /// [need more memory](crate::StateMachine::grows_memory) are refused. Idempotency keys have a share of their own.
     pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
+        self.host.size_buffers_for(bytes);
         self.memory_bytes_max = Some(bytes);
+        if !self.has_own_in_flight_max {
+            self.limits.in_flight_bytes = default_in_flight_bytes();
+        }
         self
     }
 
@@ -368,10 +381,12 @@ impl Builder {
     }
 
     /// Maximum number and total bytes of proposals in flight, from local and forwarded callers. Further proposals are
-    /// rejected with [`ProposeError::Overloaded`](crate::ProposeError::Overloaded). 16,384 and 64 MiB by default.
+    /// rejected with [`ProposeError::Overloaded`](crate::ProposeError::Overloaded). By default, these are 16,384, and a sixteenth of
+    /// the [memory](Self::memory_bytes_max) up to 64 MiB.
     pub fn in_flight_max(mut self, proposals: usize, bytes: usize) -> Self {
         self.limits.in_flight = proposals;
         self.limits.in_flight_bytes = bytes;
+        self.has_own_in_flight_max = true;
         self
     }
 

@@ -10,7 +10,7 @@ use quorate_log::LogError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::api::idempotency_key::{KEPT_BYTES_MAX, KEYS_MAX};
+use crate::api::idempotency_key::KEYS_MAX;
 use crate::api::member::{ClusterId, EntryId, NodeId};
 use crate::util::address::{ADDRESS_BYTES_MAX, CLIENT_ADDRESS_BYTES_MAX};
 
@@ -36,7 +36,7 @@ pub enum NotAccepted {
     },
     /// The disk of the leader is full, and so are the disks of all voters that could lead instead. Or so many voters have no space
     /// that nothing can be committed. Or the [memory](crate::Builder::memory_bytes_max) of a voter is full. Reads still work,
-    /// and so do commands that free space.
+    /// and so do commands that free space. If only the memory is full, so do all that [take no more](crate::StateMachine::grows_memory).
     #[error(
         "the disk of the leader is full, or those of too many voters, or the memory of a voter; the alarms say which. Make space or delete data, and try again"
     )]
@@ -72,15 +72,14 @@ pub enum NotAccepted {
         "the idempotency key was used for another request, which was applied; if this is a retry, do not send it with a new key; otherwise give each request a key of its own"
     )]
     KeyReused,
-    /// The idempotency keys of the last hour have reached their limit, or the share of this client.
+    /// Before cluster version 6, in place of [`KeysFull`](Self::KeysFull): the number of idempotency keys has reached its limit.
     #[error(
         "the idempotency keys of the last hour have reached their limit ({KEYS_MAX} keys), or this client's share of it; try again later, or use request ids"
     )]
     TooManyKeys,
-    /// The same for the size of these keys and their responses.
+    /// Before cluster version 6, in place of [`KeysFull`](Self::KeysFull).
     #[error(
-        "the responses for the idempotency keys of the last hour have reached their limit ({} MiB), or this client's share of it, or in a fleet the limit of their node; try again later, or use request ids",
-        KEPT_BYTES_MAX >> 20
+        "the idempotency keys of the last hour have used up their memory, or this client's share of it; try again later, or use request ids"
     )]
     TooManyKeyBytes,
     /// An earlier command of its [batch with a key](crate::Node::propose_many_with_key) was not applied, or its outcome is unknown.
@@ -88,6 +87,16 @@ pub enum NotAccepted {
         "an earlier command of the batch has failed; send the whole batch again, with the same idempotency key"
     )]
     EarlierFailed,
+    /// The idempotency keys have used up their share of the memory, or this client its share of that. Commands without a key, and retries,
+    /// still work.
+    #[error(
+        "the idempotency keys have used up their memory, or this client's share of it, and the next one expires in {} s; try again then, shorten the cluster's key retention, or add memory",
+        retry_after.as_secs_f64().ceil()
+    )]
+    KeysFull {
+        /// The time until the oldest key expires.
+        retry_after: Duration,
+    },
 }
 
 impl NotAccepted {
@@ -100,6 +109,7 @@ impl NotAccepted {
             | Self::NoSpace
             | Self::TooManyKeys
             | Self::TooManyKeyBytes
+            | Self::KeysFull { .. }
             | Self::EarlierFailed
             | Self::DamagedState { .. }
             | Self::NotLeader { .. } => 503,

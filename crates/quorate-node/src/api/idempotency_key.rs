@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-// The time and the count decide which commands are applied. Never change them: during an upgrade, the states of the members would differ.
+// These two decide which commands are applied. Never change them: the members would replay their logs differently.
 
-/// Time for which a key is kept, in cluster time.
+/// Default time for which a key is kept, in cluster time.
 pub(crate) const RETENTION: Duration = Duration::from_secs(3600);
-/// Maximum number of keys that are kept. At the limit, new keys are refused: after an early eviction, a retry would be applied again.
-pub(crate) const KEYS_MAX: usize = 200_000;
-/// Maximum size of these keys and their responses, in bytes.
-/// The leader checks it, so the responses of commands in flight may exceed it.
-pub(crate) const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum number of keys before cluster version 6.
+pub(crate) const KEYS_MAX: u64 = 200_000;
+
+/// Maximum of the setting for the retention.
+pub(crate) const RETENTION_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Maximum length of a key, in bytes.
 const KEY_BYTES_MAX: usize = 255;
@@ -37,8 +37,8 @@ impl IdempotencyKey {
     /// Creates a key. `client` identifies an authenticated client, as the id of its access token does.
     ///
     /// Equal texts of two clients are different keys, so no client gets the response of another. A client's new keys are refused once
-    /// it holds three times as many keys or bytes as are still free. For a single client, that is three quarters of a limit.
-    /// Keys without a client have no such share, and can fill the table.
+    /// they take three times as much memory as is still free for keys. For a single client, that is three quarters of that memory.
+    /// Keys without a client have no such share, and can fill it.
     ///
     /// # Errors
     ///

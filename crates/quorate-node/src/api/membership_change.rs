@@ -1,11 +1,13 @@
 //! A change of the members or their settings, as it is asked of the leader.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::attributes::{AttributesChange, QuorumRule};
 use crate::api::error::MembershipError;
+use crate::api::idempotency_key::RETENTION_MAX;
 use crate::api::member::{Member, NodeId};
 use crate::util::address::{check_address, check_client_address};
 
@@ -37,6 +39,8 @@ pub(crate) enum MembershipChange {
     },
     /// Raises the cluster version to at least this one.
     RaiseVersion(u32),
+    /// From cluster version 6.
+    SetKeyRetention(Duration),
 }
 
 impl MembershipChange {
@@ -47,6 +51,7 @@ impl MembershipChange {
                 .and_then(|()| check_client_address(&member.client_addr)),
             Self::SetAttributes(_, attributes) => attributes.check(),
             Self::SetRule(rule) => rule.check(),
+            Self::SetKeyRetention(retention) => return check_retention(*retention),
             Self::Promote { .. }
             | Self::Remove { .. }
             | Self::ForceRemove { .. }
@@ -56,4 +61,15 @@ impl MembershipChange {
         };
         checked.map_err(|error| MembershipError::Invalid { cause: error.to_string() })
     }
+}
+
+fn check_retention(retention: Duration) -> Result<(), MembershipError> {
+    if retention.subsec_nanos() == 0 && !retention.is_zero() && retention <= RETENTION_MAX {
+        return Ok(());
+    }
+    let cause = format!(
+        "the key retention must be whole seconds, from 1 to {} (30 days), not {retention:?}",
+        RETENTION_MAX.as_secs()
+    );
+    Err(MembershipError::Invalid { cause })
 }

@@ -36,6 +36,8 @@ pub(crate) enum HealthCondition {
     ApplyStalls,
     /// Its states must not grow. That holds under any leader, so it is no reason to transfer leadership.
     MemoryFull,
+    /// The same for its idempotency keys. Only reported from cluster version 6 on.
+    KeysFull,
     /// It would lose the election after a transfer. It leads well enough once it is elected, so it need not give leadership away.
     SlowVotes,
     /// It has stood aside as the leader, and still reaches too few voters with disk space.
@@ -89,7 +91,9 @@ impl HealthConditions {
             | HealthCondition::CannotWin
             | HealthCondition::CutOffFromSpace
             | HealthCondition::Other => HealthGrade::Impaired,
-            HealthCondition::MemoryFull | HealthCondition::SlowVotes => HealthGrade::Healthy,
+            HealthCondition::MemoryFull | HealthCondition::KeysFull | HealthCondition::SlowVotes => {
+                HealthGrade::Healthy
+            }
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
     }
@@ -128,6 +132,7 @@ impl fmt::Display for HealthConditions {
             HealthCondition::ApplyStalls => "its state stands still",
             HealthCondition::DiskFull => "its disk is full",
             HealthCondition::MemoryFull => "its memory is full",
+            HealthCondition::KeysFull => "its memory for idempotency keys is full",
             HealthCondition::SlowVotes => "its disk is slow",
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",

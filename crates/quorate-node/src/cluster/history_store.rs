@@ -17,9 +17,9 @@ use crate::api::history::{EventKind, History, ProcessHistory, Resources, Sample}
 use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::storage::memory::resident_bytes;
 use crate::storage::space::Space;
 use quorate_host::Host;
+use quorate_host::memory::resident_bytes;
 
 /// Time for which the leader repeats a record. A member that misses a health check still gets it.
 const NEWS_SPAN: Duration = Duration::from_secs(3);

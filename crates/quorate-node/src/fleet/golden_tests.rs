@@ -21,7 +21,6 @@ use crate::golden_tests::with_headless_state;
 use crate::state::application::command::{CallerRequest, LogCommand, decode};
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::state_machine::{Snapshot, StateMachine};
-use crate::state::records::idempotency::KeyedRequest;
 
 const REPLICA: ReplicaId = ReplicaId { node: 2, since: 40 };
 
@@ -168,12 +167,12 @@ fn the_formats_of_groups_are_written_as_in_version_1() {
 #[test]
 fn extras_are_written_as_in_version_2() {
     let (machine, command) = (machine(), LogCommand::of::<u64>(&5, true).unwrap());
-    let key = KeyedRequest { key: IdempotencyKey::new(Some(4), "key").unwrap(), digest: 6, needs_time: true };
+    let key = IdempotencyKey::new(Some(4), "key").unwrap();
     let with_id =
         |id: &str| command.clone().with_request(CallerRequest { id: id.parse().unwrap(), leader: None });
     let commands = [
         LogCommand::wake(0),
-        command.clone().with_key(&key).unwrap(),
+        command.clone().with_key(&key, 6, None).unwrap(),
         with_id("a-0-2-1"),
         with_id("a-0-1-1"),
     ];
@@ -197,7 +196,7 @@ fn extras_are_written_as_in_version_2() {
     installed.install(&files["snapshot"]).unwrap();
     assert_eq!((sum(&installed), &*installed.header()), (10, &*machine.header()));
     for (index, now, has_keys) in [(4, 3_601_001, true), (5, 3_601_002, false)] {
-        let mut command = LogCommand::expire_keys();
+        let mut command = LogCommand::expire_keys(None);
         command.set_stamp(Time::from_millis(now));
         let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
         let entry =

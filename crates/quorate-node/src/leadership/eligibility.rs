@@ -25,10 +25,12 @@ use crate::cluster::messages::PeerCallError;
 use crate::cluster::peers::{Peers, Recipient};
 use crate::leadership::{Lasting, Leadership};
 use crate::network::certificates::Certificates;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::checks::audit::Audited as _;
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::quorums::Quorums;
 use crate::state::records::settings::ClusterSettings;
+use crate::storage::memory::VoterMemory;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::space::Space;
 use quorate_host::Host;
@@ -130,6 +132,9 @@ impl Eligibility {
     pub(crate) fn reported(&self, has_broken_link: bool) -> HealthConditions {
         let mut conditions = self.own();
         conditions.set(HealthCondition::MemoryFull, self.space.memory.is_full());
+        // Release 0.1.5 would take an unknown condition for a reason not to lead.
+        let knows_keys_full = self.local.state().cluster_version() >= ClusterVersion::V6;
+        conditions.set(HealthCondition::KeysFull, knows_keys_full && self.space.memory.keys.is_overfull());
         conditions.set(HealthCondition::SlowVotes, self.slow_folders().iter().any(|it| it.is_for_votes));
         conditions.set(HealthCondition::BrokenLink, has_broken_link);
         conditions.set(HealthCondition::ApplyStalls, self.apply_stalls_for(APPLY_SUSPECT_TIMEOUTS));
@@ -196,7 +201,10 @@ impl Eligibility {
                 sleep(interval).await;
                 self.ask_members(self.local.timeouts().election_max).await;
                 self.update_voter_attributes();
-                self.space.memory.set_voter_full(self.has_voter_without_memory());
+                self.space.memory.record_voters(VoterMemory {
+                    is_full: self.has_voter_with(HealthCondition::MemoryFull),
+                    are_keys_full: self.has_voter_with(HealthCondition::KeysFull),
+                });
             }
         };
         // A member that is slow to answer must not delay new attributes.
@@ -209,8 +217,8 @@ impl Eligibility {
         let ((), ()) = tokio::join!(asking, telling);
     }
 
-    /// Whether a voter that responds to this leader has reported that its memory is full.
-    fn has_voter_without_memory(&self) -> bool {
+    /// Whether a voter that responds to this leader has reported this condition.
+    fn has_voter_with(&self, condition: HealthCondition) -> bool {
         let metrics = self.local.metrics();
         let silent = self.leadership.silent(&metrics);
         let others = self.others.lock();
@@ -219,7 +227,7 @@ impl Eligibility {
             .voter_ids()
             .filter(|id| !silent.contains(id))
             .filter_map(|id| others.get(&id));
-        reports.any(|conditions| conditions.has(HealthCondition::MemoryFull))
+        reports.any(|conditions| conditions.has(condition))
     }
 
     /// Polls the health of the members that respond to this leader. Returns those that the request certainly did not reach.

@@ -26,11 +26,23 @@ impl MainGroup {
                 );
                 return self.local.lifecycle().stop(StopReason::Fatal { cause });
             }
-            self.space.memory.sample_process();
+            self.count_memory();
             compactor.check().await;
             voters.check().await;
             snapshots.age(interval, self.space.is_full());
         }
+    }
+
+    fn count_memory(&self) {
+        let (state, memory) = (self.local.state(), &self.space.memory);
+        // The driver of a fleet counts for its groups.
+        if !self.local.fleet().has_groups() {
+            let keys = state.keys();
+            let kept = keys.usage_at(self.time.estimate().unwrap_or_default());
+            memory.keys.record(kept.bytes, keys.applied_bytes());
+            memory.record_sessions(state.session_bytes());
+        }
+        memory.keys.sample_rate(state.keys().retention().duration());
     }
 }
 

@@ -227,6 +227,9 @@ impl MembershipChanger {
                 return self.write(ClusterCommand::Settings(settings)).await;
             }
             MembershipStep::RaiseVersion(version) => return self.raise_version(version).await,
+            MembershipStep::KeyRetention { seconds } => {
+                return self.write(ClusterCommand::KeyRetention { seconds }).await;
+            }
         };
         self.local.raft().change_membership(members, false).await.map(|_| Ok(()))
     }

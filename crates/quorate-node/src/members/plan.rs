@@ -33,6 +33,7 @@ pub(super) enum MembershipStep {
     Voters(Rule),
     Settings(ClusterSettings),
     RaiseVersion(ClusterVersion),
+    KeyRetention { seconds: u32 },
 }
 
 /// The membership as known to the leader.
@@ -112,6 +113,10 @@ impl MembershipView {
                 // Otherwise a member that is being added would not be asked.
                 self.check_no_change_in_progress()?;
                 Ok(Some(MembershipStep::RaiseVersion(ClusterVersion(*version))))
+            }
+            MembershipChange::SetKeyRetention(retention) => {
+                let seconds = retention.as_secs().try_into().unwrap_or(u32::MAX);
+                Ok(Some(MembershipStep::KeyRetention { seconds }))
             }
             MembershipChange::SetRule(rule) => {
                 self.set(ClusterSettings { rule: rule.clone(), ..self.settings.clone() })

@@ -9,6 +9,7 @@ use quorate::raft::Failover;
 use quorate::storage::RaftLogStorage as _;
 use quorate::{Config, SnapshotPolicy, StepDownPolicy, watch};
 use quorate_grpc::{Transport, TransportOptions};
+use quorate_host::memory::MemoryShare;
 use tokio::time::Instant;
 
 use crate::api::builder::{Builder, Fresh, millis};
@@ -289,6 +290,7 @@ fn transport(
     let usual = TransportOptions::default();
     // A simulation may stretch the interval.
     let keep_alive_interval = options.host.paced(usual.keep_alive_interval);
+    let append_in_flight_bytes_max = MemoryShare::one_in(32).bytes(usual.append_in_flight_bytes_max);
     Transport::with_connector(
         quorate_grpc::Identity {
             node_id: options.id.to_string(),
@@ -297,7 +299,12 @@ fn transport(
             address: member.peer_addr.clone(),
         },
         Arc::new(roster),
-        TransportOptions { connections_max: PEER_CONNECTIONS_MAX, keep_alive_interval, ..usual },
+        TransportOptions {
+            connections_max: PEER_CONNECTIONS_MAX,
+            keep_alive_interval,
+            append_in_flight_bytes_max,
+            ..usual
+        },
         security.connector(),
     )
 }

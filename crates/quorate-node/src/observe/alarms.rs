@@ -8,6 +8,7 @@ use quorate::RaftMetrics;
 use quorate_grpc::HandshakeError;
 
 use crate::api::alarm::{Alarm, AlarmKind, LimitUsage};
+use crate::api::idempotency_key::KEYS_MAX;
 use crate::api::member::NodeId;
 use crate::cluster::health::HealthCondition;
 use crate::cluster::health::HealthConditions;
@@ -15,6 +16,7 @@ use crate::leadership::MemberProgress;
 use crate::main_group::MainGroup;
 use crate::members::MEMBERS_MAX;
 use crate::observe::quorum::has_successor;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::records::quorums::Quorums;
 use crate::state::records::raft_types::NodeConfig;
 
@@ -46,8 +48,11 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if group.space.is_full() {
         raise(AlarmKind::NoSpace, "the disk is full: make space on it, or delete data".to_owned());
     }
-    if let Some(shortage) = group.space.memory.shortage() {
-        raise(AlarmKind::NoMemory, format!("commands that add data are refused: {shortage}"));
+    if let Some(text) = group.space.memory.alarm() {
+        raise(AlarmKind::NoMemory, text);
+    }
+    if let Some(text) = group.space.memory.keys.alarm(group.local.state().keys().retention().duration()) {
+        raise(AlarmKind::NearLimit, text);
     }
     if group.log_repair.is_running() {
         let text = match group.local.is_log_only() {
@@ -166,8 +171,11 @@ pub(crate) fn limits(group: &MainGroup) -> Vec<LimitUsage> {
         LimitUsage { name: "proposals", advice, used: used.0, max: max.0 },
         LimitUsage { name: "proposal_bytes", advice, used: used.1, max: max.1 },
     ];
-    limits
-        .extend(group.local.state().position().extras.keys.limits(group.time.estimate().unwrap_or_default()));
+    if group.local.state().cluster_version() < ClusterVersion::V6 {
+        let kept = group.local.state().keys().usage_at(group.time.estimate().unwrap_or_default());
+        let advice = "new idempotency keys are refused at the limit; cluster version 6 has no such limit, so complete the upgrade";
+        limits.push(LimitUsage::new("idempotency_keys", advice, kept.keys, KEYS_MAX));
+    }
     limits.extend(group.space.memory.limits());
     limits.extend(group.checks.limits());
     limits

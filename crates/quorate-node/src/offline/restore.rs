@@ -21,7 +21,7 @@ use crate::state::application::erased::{ApplicationState, UntypedStateMachine as
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::store::{StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::checks::command_types::ProgramCommands;
-use crate::state::records::header::read_header;
+use crate::state::records::header::{read_header, read_whole_header};
 use crate::state::records::raft_types::{
     AppliedPosition, GAP_MIN, KnownMembers, LogId, NodeConfig, StoredMembership,
 };
@@ -199,7 +199,7 @@ fn restore_state(
     opener: Arc<dyn UntypedStoreOpener>,
     program: &ProgramCommands,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    let (mut content, AppliedPosition { applied, extras, .. }, info) = open(file)?;
+    let (mut content, AppliedPosition { applied, .. }, info) = open(file)?;
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;
@@ -209,8 +209,8 @@ fn restore_state(
         let (last, position) = position_beyond(id, Member::new(identity.uid(), ""), last)?;
         let place = StoreLocation { opener, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
         let sessions = position.first_sessions();
-        let state = read_header::<NodeConfig>(&mut content).and_then(|_| {
-            place.create(position.with_extras(extras.continued()), sessions, |engine| {
+        let state = read_whole_header::<NodeConfig>(&mut content).and_then(|(saved, _)| {
+            place.create(position.with_extras(saved.extras.continued()), sessions, |engine| {
                 read_all(engine, &mut BufReader::new(content))?;
                 engine.restored(last.index)
             })

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | log entries, and the position of a state | `raft_types`, `entry`, `old_formats` |
 //! | settings, time and metadata | `settings`, `quorums`, `replicated_metadata` |
-//! | applying each request once | `client_sessions`, `idempotency`, `shared_map` |
+//! | applying each request once | `client_sessions`, `idempotency` |
 //! | these records in a snapshot, and in a state on disk | `header`, `raft_metadata` |
 //! | limits for proposals that are not applied yet | `admission`, `window` |
 
@@ -19,5 +19,4 @@ pub(crate) mod raft_metadata;
 pub(crate) mod raft_types;
 pub(crate) mod replicated_metadata;
 pub(crate) mod settings;
-pub(crate) mod shared_map;
 pub(crate) mod window;

@@ -51,6 +51,7 @@ use crate::state::checks::damage::StateDamage;
 use crate::state::checks::divergences::{Divergences, MAIN};
 use crate::state::records::client_sessions::{ClientSessions, reply_to_duplicate};
 use crate::state::records::header::{FrozenState, read_whole_header};
+use crate::state::records::idempotency::{IdempotencyTable, KeyTerms};
 use crate::state::records::raft_types::{
     AppliedPosition, KnownMembers, LogId, NodeConfig, NodeTypes, entry_size,
 };
@@ -276,6 +277,23 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// The cluster version, as of the last applied entry.
     pub(crate) fn cluster_version(&self) -> ClusterVersion {
         self.position.read().extras.version
+    }
+
+    /// The idempotency keys, as of the last applied entry.
+    pub(crate) fn keys(&self) -> IdempotencyTable {
+        self.position.read().extras.keys.clone()
+    }
+
+    /// What a new command says about its idempotency key. `None` while a member may run release 0.1.5, which could not read that.
+    pub(crate) fn key_terms(&self) -> Option<KeyTerms> {
+        let extras = &self.position.read().extras;
+        let terms = KeyTerms { retention: extras.keys.retention(), follows_previous: false };
+        (extras.version >= ClusterVersion::V6).then_some(terms)
+    }
+
+    /// The memory of the sessions of callers, in bytes.
+    pub(crate) fn session_bytes(&self) -> u64 {
+        self.sessions.lock().memory_bytes()
     }
 
     /// The replicated metadata, as of the last applied entry.

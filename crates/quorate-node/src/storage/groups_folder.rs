@@ -15,6 +15,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_host::memory::MemoryShare;
 use quorate_log::shared::{self, Opened, Options, Owner, Salvage, SharedLog};
 use quorate_log::{Directory as _, LogError};
 
@@ -118,6 +119,7 @@ fn options(directory: &HostDirectory, used: u64, log_bytes_max: u64) -> Options 
     let space = directory.free().unwrap_or(u64::MAX).saturating_add(used);
     let mut options = Options::with_limit(log_bytes_max.min(space));
     options.bytes_max = log_bytes_max;
+    options.cache_bytes = MemoryShare::one_in(32).bytes_u64(options.cache_bytes);
     options.defers_snapshots = true;
     options
 }

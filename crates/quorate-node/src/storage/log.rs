@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use quorate::vote::RaftVote as _;
+use quorate_host::memory::MemoryShare;
 use quorate_log::{Codec, Directory as _, LogError, LogStore, Options, Postcard};
 
 use crate::api::error::{StartError, is_lack_of_space};
@@ -27,7 +28,9 @@ pub(crate) fn log_options(directory: &HostDirectory, command_max: u64) -> Option
     let free = directory.free().unwrap_or(u64::MAX);
     let least = command_max.saturating_mul(2).min(options.segment_bytes);
     let segment_bytes = (free / SEGMENTS_MIN).clamp(least, options.segment_bytes);
-    Options { segment_bytes, ..options }
+    let tail_bytes = MemoryShare::one_in(32).bytes_u64(options.tail_bytes);
+    let queue_bytes = MemoryShare::one_in(16).bytes_u64(options.queue_bytes);
+    Options { segment_bytes, tail_bytes, queue_bytes }
 }
 
 /// The result of an operation of the log store that waits for nothing, unless file descriptors or memory run out.

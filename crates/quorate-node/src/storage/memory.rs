@@ -2,20 +2,28 @@
 //!
 //! All members hold the same state. Without a limit, the kernel would kill them together, and none could start again to delete data.
 //!
-//! Only states that [report their size](crate::StateMachine::memory_bytes) count. An estimate from snapshots can be wrong tenfold, and the
-//! size of the process does not fall with deletions, so refusals by either might never end.
+//! The states and the [idempotency keys](keys) have separate shares. Only time frees a key, so keys must not take the memory that
+//! deletions have freed for the state. The rest of the memory is for [buffers](quorate_host::memory), and for the allocator's waste.
+
+pub(crate) mod keys;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use quorate::rt::nonpoison::Mutex;
-use quorate_host::fs;
+use quorate_host::memory::resident_bytes;
+use tokio::time::Instant;
 
+use self::keys::KeyMemory;
 use crate::api::alarm::LimitUsage;
 use crate::state::application::erased::UntypedStateMachine;
 
-/// Share of the memory for the states and their second copies, in percent. The rest is for buffers, and for the allocator's waste.
+/// Share of the memory for the states, their second copies and the sessions, in percent.
 const STATES_PERCENT: u64 = 50;
+
+/// Share of the memory for the whole process without its keys, if a state reports no size, in percent. Any part of that may be the state,
+/// which a snapshot doubles.
+const UNSIZED_PERCENT: u64 = 40;
 
 /// Share of the memory for the whole process, in percent. This limit comes first only if the waste is large.
 ///
@@ -26,6 +34,13 @@ const PROCESS_PERCENT: u64 = 90;
 /// size would otherwise outlast the deletion of all data.
 const SMALL_STATES_PERCENT: u64 = 5;
 
+/// Time after which the process is measured again. Clients can add about 1 MiB in each millisecond.
+const SAMPLE_AGE_MAX: Duration = Duration::from_millis(10);
+
+const STATES_ADVICE: &str = "delete data, add memory, or keep the state on disk";
+const UNSIZED_ADVICE: &str = "the state reports no size, so the whole process counts; add memory, or delete data and then restart this node";
+const PROCESS_ADVICE: &str = "add memory, or restart this node to compact its memory";
+
 /// The memory of all states of a node, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 struct StatesUsage {
@@ -34,80 +49,72 @@ struct StatesUsage {
     copies: u64,
 }
 
-enum States {
-    Main(Arc<dyn UntypedStateMachine>),
-    /// The driver of the fleet records these.
-    Groups(Mutex<StatesUsage>),
+/// What the other voters have reported to the leader of the main group.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct VoterMemory {
+    pub(crate) is_full: bool,
+    pub(crate) are_keys_full: bool,
+}
+
+/// What the node has last found out about its memory.
+#[derive(Clone, Copy, Default)]
+struct MemoryUsage {
+    /// `None` if a state reports no size.
+    states: Option<StatesUsage>,
+    session_bytes: u64,
+    /// 0 if it is unknown.
+    process_bytes: u64,
+    process_measured: Option<Instant>,
+    voters: VoterMemory,
 }
 
 /// The memory of a node.
 pub(crate) struct Memory {
     /// In bytes.
     limit: Option<u64>,
-    states: States,
-    /// The last sample of the process's memory in bytes; 0 if it is unknown.
-    resident: AtomicU64,
-    /// Whether this node leads the main group, and another voter has reported that its memory is full.
-    is_voter_full: AtomicBool,
+    /// The state of the main group. `None` in a fleet, whose driver records the states of its groups.
+    application: Option<Arc<dyn UntypedStateMachine>>,
+    usage: Mutex<MemoryUsage>,
+    pub(crate) keys: KeyMemory,
 }
 
 impl Memory {
     pub(crate) fn of_main_group(limit: Option<u64>, application: Arc<dyn UntypedStateMachine>) -> Self {
-        Self::new(limit, States::Main(application))
+        Self { application: Some(application), ..Self::of_fleet(limit) }
     }
 
     pub(crate) fn of_fleet(limit: Option<u64>) -> Self {
-        Self::new(limit, States::Groups(Mutex::default()))
-    }
-
-    fn new(limit: Option<u64>, states: States) -> Self {
-        Self { limit, states, resident: AtomicU64::new(0), is_voter_full: AtomicBool::new(false) }
+        let usage = MemoryUsage { states: Some(StatesUsage::default()), ..MemoryUsage::default() };
+        Self { limit, application: None, usage: Mutex::new(usage), keys: KeyMemory::new(limit) }
     }
 
     pub(crate) fn has_limit(&self) -> bool {
         self.limit.is_some()
     }
 
-    pub(crate) fn sample_process(&self) {
-        if self.has_limit() {
-            self.resident.store(resident_bytes().unwrap_or(0), Ordering::Relaxed);
-        }
-    }
-
-    /// Records the sizes of the replicas of a fleet. Up to `copies_max` replicas exist twice at one time.
-    pub(crate) fn record_groups(&self, mut sizes: Vec<u64>, copies_max: usize) {
-        let States::Groups(usage) = &self.states else { return };
+    /// Records the sizes of the replicas of a fleet; `None` if one reports none. Up to `copies_max` replicas exist twice at one time.
+    pub(crate) fn record_groups(&self, sizes: Option<Vec<u64>>, copies_max: usize) {
         let sum = |sizes: &[u64]| sizes.iter().copied().fold(0, u64::saturating_add);
-        let total = sum(&sizes);
-        if sizes.len() > copies_max {
-            sizes.select_nth_unstable_by(copies_max, |one, other| other.cmp(one));
-            sizes.truncate(copies_max);
-        }
-        *usage.lock() = StatesUsage { total, copies: sum(&sizes) };
+        let states = sizes.map(|mut sizes| {
+            let total = sum(&sizes);
+            if sizes.len() > copies_max {
+                sizes.select_nth_unstable_by(copies_max, |one, other| other.cmp(one));
+                sizes.truncate(copies_max);
+            }
+            StatesUsage { total, copies: sum(&sizes) }
+        });
+        self.usage.lock().states = states;
     }
 
-    pub(crate) fn set_voter_full(&self, is_full: bool) {
-        self.is_voter_full.store(is_full, Ordering::Relaxed);
+    pub(crate) fn record_sessions(&self, bytes: u64) {
+        self.usage.lock().session_bytes = bytes;
     }
 
-    /// Why the states of this node must not grow, and the remedy.
-    pub(crate) fn shortage(&self) -> Option<&'static str> {
-        let percent = self.limit? / 100;
-        let StatesUsage { total, copies } = self.usage();
-        let resident = self.resident.load(Ordering::Relaxed);
-        if total.saturating_add(copies) > percent * STATES_PERCENT {
-            Some(
-                "the state has reached its share of the memory; delete data, add memory, or keep the state on disk",
-            )
-        } else if total > percent * SMALL_STATES_PERCENT && resident > percent * PROCESS_PERCENT {
-            Some(
-                "the process has nearly used up its memory; delete data, add memory, or restart this node to compact its memory",
-            )
-        } else {
-            None
-        }
+    pub(crate) fn record_voters(&self, voters: VoterMemory) {
+        self.usage.lock().voters = voters;
     }
 
+    /// Whether the states of this node must not grow.
     pub(crate) fn is_full(&self) -> bool {
         self.shortage().is_some()
     }
@@ -115,75 +122,123 @@ impl Memory {
     /// Whether the leader of the main group accepts commands that add data. A catalog always does, because it moves groups off a full node.
     ///
     /// One full voter is enough to refuse. Unlike a voter without disk space, it would not just lag: it would be killed.
-    pub(crate) fn admits(&self) -> bool {
-        matches!(self.states, States::Groups(_))
-            || !self.is_full() && !self.is_voter_full.load(Ordering::Relaxed)
+    pub(crate) fn admits_growth(&self) -> bool {
+        self.application.is_none() || !self.is_full() && !self.usage.lock().voters.is_full
+    }
+
+    /// The same for the idempotency keys of the other voters.
+    pub(crate) fn voters_have_room_for_keys(&self) -> bool {
+        !self.usage.lock().voters.are_keys_full
+    }
+
+    /// What takes the memory, and the remedy, while the states must not grow.
+    pub(crate) fn alarm(&self) -> Option<String> {
+        let (advice, usage) = (self.shortage()?, self.usage());
+        let mib = |bytes: u64| bytes >> 20;
+        let state = usage.states.map(|states| format!("{} for the state, ", mib(states.total)));
+        Some(format!(
+            "commands that add data are refused: the process takes {} of {} MiB, with {}{} for sessions and {} for idempotency keys; {advice}",
+            mib(usage.process_bytes),
+            mib(self.limit?),
+            state.unwrap_or_default(),
+            mib(usage.session_bytes),
+            mib(self.keys.bytes()),
+        ))
     }
 
     pub(crate) fn limits(&self) -> Vec<LimitUsage> {
-        let Some(limit) = self.limit else { return Vec::new() };
-        let StatesUsage { total, copies } = self.usage();
-        let with_copies = |name, advice, used: u64, percent: u64| LimitUsage {
-            name,
-            advice,
-            used: used.saturating_add(copies).try_into().unwrap_or(usize::MAX),
-            max: (limit / 100 * percent).try_into().unwrap_or(usize::MAX),
-        };
-        vec![
-            with_copies(
-                "state_memory_bytes",
-                "delete data, add memory, or keep the state on disk",
-                total,
-                STATES_PERCENT,
-            ),
-            with_copies(
-                "memory_bytes",
-                "delete data, add memory, or restart this node to compact its memory",
-                self.resident.load(Ordering::Relaxed),
-                PROCESS_PERCENT,
-            ),
-        ]
+        let mut limits = vec![self.keys.limit_usage()];
+        if let Some(limit) = self.limit {
+            let usage = self.usage();
+            let (used, percent, advice) = self.states_share(&usage);
+            limits.push(LimitUsage::new("state_memory_bytes", advice, used, limit / 100 * percent));
+
+            let used = usage.process_bytes.saturating_add(usage.states.map_or(0, |states| states.copies));
+            limits.push(LimitUsage::new("memory_bytes", PROCESS_ADVICE, used, limit / 100 * PROCESS_PERCENT));
+        }
+        limits
     }
 
-    fn usage(&self) -> StatesUsage {
-        match &self.states {
-            States::Groups(usage) => *usage.lock(),
-            States::Main(application) => {
-                let bytes = application.memory_bytes().unwrap_or(0);
-                StatesUsage { total: bytes, copies: bytes }
+    /// The remedy, if the states must not grow.
+    fn shortage(&self) -> Option<&'static str> {
+        let one_percent = self.limit? / 100;
+        let usage = self.usage();
+        let (used, percent, advice) = self.states_share(&usage);
+        if used > one_percent * percent {
+            return Some(advice);
+        }
+
+        let is_small = usage.states.is_some_and(|states| states.total <= one_percent * SMALL_STATES_PERCENT);
+        (!is_small && usage.process_bytes > one_percent * PROCESS_PERCENT).then_some(PROCESS_ADVICE)
+    }
+
+    /// The bytes that count for the share of the states, that share in percent, and the remedy.
+    fn states_share(&self, usage: &MemoryUsage) -> (u64, u64, &'static str) {
+        match usage.states {
+            Some(StatesUsage { total, copies }) => {
+                let used = total.saturating_add(copies).saturating_add(usage.session_bytes);
+                (used, STATES_PERCENT, STATES_ADVICE)
             }
+            None => (usage.process_bytes.saturating_sub(self.keys.bytes()), UNSIZED_PERCENT, UNSIZED_ADVICE),
         }
     }
-}
 
-/// The resident memory of this process, without files, which the kernel can drop. Only Linux has this file, and reads no disk for it.
-pub(crate) fn resident_bytes() -> Option<u64> {
-    let status = String::from_utf8(fs::read("/proc/self/status").ok()?).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"))?;
-    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+    fn usage(&self) -> MemoryUsage {
+        let now = Instant::now();
+        let mut usage = self.usage.lock();
+        if usage.process_measured.is_none_or(|measured| now >= measured + SAMPLE_AGE_MAX) {
+            usage.process_bytes = resident_bytes().unwrap_or(0);
+            usage.process_measured = Some(now);
+        }
+        if let Some(application) = &self.application {
+            usage.states =
+                application.memory_bytes().map(|bytes| StatesUsage { total: bytes, copies: bytes });
+        }
+        *usage
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn is_full(sizes: &[u64], resident: u64) -> bool {
+    fn memory(sizes: Option<&[u64]>, process_bytes: u64) -> Memory {
         let memory = Memory::of_fleet(Some(1000));
-        memory.record_groups(sizes.to_vec(), 2);
-        memory.resident.store(resident, Ordering::Relaxed);
-        memory.is_full()
+        memory.record_groups(sizes.map(<[u64]>::to_vec), 2);
+        let mut usage = memory.usage.lock();
+        usage.process_bytes = process_bytes;
+        usage.process_measured = Some(Instant::now());
+        drop(usage);
+        memory
     }
 
-    #[test]
-    fn only_the_largest_states_count_twice() {
-        assert!(!is_full(&[40; 10], 0));
+    fn is_full(sizes: &[u64], process_bytes: u64) -> bool {
+        memory(Some(sizes), process_bytes).is_full()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_largest_states_count_twice_and_sessions_once() {
         assert!(is_full(&[10, 200, 10, 100], 0));
+        let memory = memory(Some(&[40; 10]), 0);
+        memory.record_sessions(20);
+        assert!(!memory.is_full());
+        memory.record_sessions(21);
+        assert!(memory.is_full());
     }
 
-    #[test]
-    fn a_process_at_its_limit_lets_no_state_grow() {
+    #[tokio::test(start_paused = true)]
+    async fn a_process_at_its_limit_lets_no_state_grow() {
         assert!(is_full(&[100], 950) && !is_full(&[200], 850));
         assert!(!is_full(&[], 950), "refusals would not help");
         assert!(is_full(&[51], 950) && !is_full(&[50], 950), "deletions end the refusals");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_a_size_the_process_counts_but_not_its_keys() {
+        assert!(!memory(None, 400).is_full());
+        let memory = memory(None, 450);
+        assert!(memory.alarm().unwrap().contains("reports no size"));
+        memory.keys.record(50, 0);
+        assert!(!memory.is_full());
     }
 }

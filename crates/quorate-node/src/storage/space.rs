@@ -179,9 +179,10 @@ impl Space {
             let needed = Arc::downgrade(&snapshots);
             log.leave_free(move || needed.upgrade().map_or(0, |snapshots| snapshots.needs()));
         }
+        let memory_limit = options.memory_bytes_max.or(options.host.memory_limit());
         let memory = match options.has_groups {
-            true => Memory::of_fleet(options.memory_bytes_max),
-            false => Memory::of_main_group(options.memory_bytes_max, application),
+            true => Memory::of_fleet(memory_limit),
+            false => Memory::of_main_group(memory_limit, application),
         };
         let space = Self {
             memory,
@@ -306,7 +307,7 @@ impl Space {
 
     /// Whether any command is admitted at once. `in_flight` are the bytes of all proposals in flight, including that one.
     pub(crate) fn has_room(&self, in_flight: u64) -> bool {
-        self.memory.admits() && !self.is_quorum_full() && self.fits(in_flight, RESERVED_BYTES)
+        !self.is_quorum_full() && self.fits(in_flight, RESERVED_BYTES)
     }
 
     /// Admits a command on the leader. `in_flight` returns the bytes of all proposals in flight, including this one. If
@@ -325,7 +326,7 @@ impl Space {
         }
         let waited = timeout(within, async {
             while !fits() {
-                if self.is_full() || self.is_quorum_full() || !self.memory.admits() {
+                if self.is_full() || self.is_quorum_full() {
                     return false;
                 }
                 sleep(SPACE_POLL_INTERVAL).await;

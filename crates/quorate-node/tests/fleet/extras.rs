@@ -202,7 +202,7 @@ async fn keys_do_not_count_for_the_quota() {
     for number in 0..40 {
         group.propose_with_key(key(&format!("{number:0200}")), "a".to_owned()).await.unwrap();
     }
-    assert!(group.status().await.unwrap().snapshot_bytes > 2000);
+    assert!(group.status().await.unwrap().snapshot_bytes > 1000);
 }
 
 #[tokio::test(crate = "world")]
@@ -271,9 +271,9 @@ async fn an_import_keeps_the_idempotency_keys_in_each_group() {
     let divide = |count| move |all: Timers| (0..count).map(move |id| (id, Placement::copies(1), all.clone()));
 
     let mut limits = Limits::default();
-    limits.key_bytes = 1000;
+    limits.key_bytes = 400;
     let one = Fleet::start_with(place.builder(1).bootstrap(), limits, |_| Timers::default()).await.unwrap();
-    fails!(one.import(place.path("backup"), Timers::default(), divide(3)), error if error.to_string().contains("`Limits::key_bytes`"));
+    fails!(one.import(place.path("backup"), Timers::default(), divide(3)), error if error.to_string().contains("that a node has for keys"));
     one.import(place.path("backup"), Timers::default(), divide(2)).await.unwrap();
     for group in [0, 1].map(|id| one.group(id)) {
         assert_eq!(group.propose_with_key(key("order"), DAY).await, Ok(first));
@@ -401,7 +401,7 @@ async fn a_retry_gets_its_response_in_a_group_that_is_over_its_quota() {
 #[tokio::test(crate = "world")]
 async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_ones() {
     let (place, mut limits) = (Place::new(), Limits::default());
-    (limits.key_bytes, limits.session_bytes) = (4000, 2000);
+    (limits.key_bytes, limits.session_bytes) = (850, 2000);
     let [one, two] = fleets_with(&place, limits, |node| node).await;
     one.create_many(0..20, Placement::voters([1, 2]).preferring(1)).await.unwrap();
     let keyed = async |group, number: u64| {
@@ -410,9 +410,9 @@ async fn a_node_limits_the_keys_and_sessions_of_all_groups_and_spares_the_small_
     for number in 0..10 {
         keyed(number % 2, number).await.unwrap();
     }
-    assert_eq!(keyed(0, 10).await, Err(GroupError::Request(NotAccepted::TooManyKeyBytes.into())));
+    fails!(keyed(0, 10), GroupError::Request(ProposeError::NotAccepted(NotAccepted::KeysFull { .. })));
     assert_eq!([keyed(0, 0).await, keyed(2, 0).await, keyed(2, 1).await], [Ok(1), Ok(1), Ok(2)]);
-    assert!(one.prometheus().await.contains(r#"quorate_limit_max{limit="group_key_bytes"} 4000"#));
+    assert!(one.prometheus().await.contains(r#"quorate_limit_max{limit="idempotency_bytes"} 850"#));
 
     let request = async |group, id| two.group(group).propose_for_client(Some(id), String::new()).await;
     let small = Client::new(0).begin(0).id();

@@ -20,6 +20,7 @@ use crate::disk::key_cache::KeyCache;
 use crate::disk::revisions::{RevisionRecord, RevisionsFile};
 use crate::disk::tables::{RowChanges, StateSummary, StoredPairs, Tables, pair_bytes};
 use crate::disk::view::{self, DiskView};
+use crate::leases::ExpiringUsage;
 use crate::watch::Change;
 
 /// Maximum size of the changes that wait for the files, in bytes. Further ones, and so commands, wait until there is space.
@@ -115,6 +116,10 @@ impl WriteBuffer {
 
     pub(super) fn summary(&self) -> StateSummary {
         self.shared.lock().waiting.summary.clone()
+    }
+
+    pub(super) fn lease_usage(&self) -> ExpiringUsage {
+        self.shared.lock().waiting.summary.leases.usage().0
     }
 
     pub(super) fn view(&self) -> DiskView {

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::api::{
-    AttributesRequest, Done, JoinRequest, MemberId, NewMember, REPLICAS_MOVING, RemoveRequest,
+    AttributesRequest, Done, JoinRequest, KeyRetention, MemberId, NewMember, REPLICAS_MOVING, RemoveRequest,
     ReplaceRequest, RuleRequest, SnapshotReply,
 };
 use crate::cli::exit::{Exit, Failure};
@@ -48,6 +48,13 @@ pub struct JoinArgs {
 pub struct IdArgs {
     /// Id of the member
     id: NodeId,
+}
+
+#[derive(Debug, Args)]
+pub struct KeyRetentionArgs {
+    /// New retention, at most 30 days. It also applies to the keys that are kept already
+    #[arg(value_name = "SECONDS")]
+    seconds: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -196,6 +203,15 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             done(global, &format!("node {id} replaced node {old}"))
         }
     }
+}
+
+pub(crate) async fn key_retention(global: &Global, args: KeyRetentionArgs) -> Result<(), Failure> {
+    let request = KeyRetention { seconds: args.seconds };
+    let retention: KeyRetention = global.client(TIMEOUT).admin("key-retention", &request).await?;
+    if global.json {
+        return output::json(&retention);
+    }
+    output::lines(retention.seconds.map(|seconds| format!("idempotency keys are kept for {seconds} s")))
 }
 
 /// Sends a change that removes a member, and repeats it while the replicas of that member move away.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::stream::{Stream, StreamExt as _, poll_fn, select};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
+use quorate_host::memory::MEMORY_MIN;
 use quorate_host::{Host, Listener};
 use quorate_node::membership::JoinError;
 use quorate_node::show::quoted;
@@ -26,7 +27,6 @@ use tracing::{info, warn};
 
 use crate::application::{Application, Hosted};
 use crate::backups::Backups;
-use crate::budget::{self, MemoryShare};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::logger::Logger;
 use crate::cli::traces::Traces;
@@ -53,10 +53,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum time for the node to transfer leadership and stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum number of writes in flight, and their size in bytes.
-const PROPOSALS_MAX: usize = 16_384;
-const PROPOSALS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Flags of `serve`. A program with its own configuration creates them from [`Options`].
 #[derive(Debug, Clone, clap::Args)]
@@ -311,9 +307,8 @@ async fn supervise(
 }
 
 fn builder(settings: &Settings, client_addr: &str, https: Option<ServerTls>, may_block: bool) -> Builder {
-    let proposals_bytes = MemoryShare::PROPOSALS.bytes(PROPOSALS_BYTES_MAX);
-    let mut builder = settings.builder(client_addr).in_flight_max(PROPOSALS_MAX, proposals_bytes);
-    if let Some(bytes) = settings.memory_bytes.or_else(budget::memory) {
+    let mut builder = settings.builder(client_addr);
+    if let Some(bytes) = settings.memory_bytes {
         builder = builder.memory_bytes_max(bytes);
     }
     if let Some(tls) = https {
@@ -343,9 +338,18 @@ async fn shut_down(hosted: &dyn Hosted) {
     }
 }
 
+/// Sizes the buffers of the server, which starts before the node.
 fn follow_memory_limit(settings: &Settings) {
-    let Some(bytes) = budget::follow_limit(settings.memory_bytes) else { return };
-    let [memory_mib, least_mib] = [bytes, budget::MEMORY_MIN].map(|bytes| bytes / (1024 * 1024));
+    let host = Host::default();
+    let Some(bytes) = settings.memory_bytes.or(host.memory_limit()) else { return };
+    host.size_buffers_for(bytes);
+    // One byte in use keeps a whole huge page in memory, which adds up to a tenth of a small container.
+    #[cfg(target_os = "linux")]
+    if bytes <= 4 * MEMORY_MIN {
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+
+    let [memory_mib, least_mib] = [bytes, MEMORY_MIN].map(|bytes| bytes / (1024 * 1024));
     if memory_mib < least_mib {
         warn!(memory_mib, "the node may run out of memory under load: give it {least_mib} MiB or more");
     } else {

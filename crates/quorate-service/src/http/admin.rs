@@ -21,8 +21,9 @@ use super::query::Params;
 use super::verify;
 use crate::access::{Digest, Token};
 use crate::api::{
-    AttributesRequest, Done, JoinRequest, MemberId, NewMember, NewToken, RemoveRequest, ReplaceRequest,
-    RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList, VotersRequest,
+    AttributesRequest, Done, JoinRequest, KeyRetention, MemberId, NewMember, NewToken, RemoveRequest,
+    ReplaceRequest, RevokeRequest, RuleRequest, SnapshotReply, StatusReply, TokenInfo, TokenList,
+    VotersRequest,
 };
 use crate::application::{TokenChange, TokenRequest};
 use crate::groups::scope::GroupSet;
@@ -43,6 +44,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/change-membership", post(change_membership))
         .route("/set-attributes", post(set_attributes))
         .route("/set-rule", post(set_rule))
+        .route("/key-retention", post(key_retention))
         .route("/raise-version", post(raise_version))
         .route("/transfer-leader", post(transfer_leader))
         .route("/snapshot", post(snapshot))
@@ -170,6 +172,14 @@ async fn set_attributes(
 async fn set_rule(Admin(node): Admin, JsonBody(body): JsonBody<RuleRequest>) -> Answer<Done> {
     node.set_quorum_rule(body.rule).await?;
     Ok(DONE)
+}
+
+async fn key_retention(Admin(node): Admin, JsonBody(body): JsonBody<KeyRetention>) -> Answer<KeyRetention> {
+    let Some(seconds) = body.seconds else {
+        return Ok(Json(KeyRetention { seconds: Some(node.key_retention().await?.as_secs()) }));
+    };
+    node.set_key_retention(Duration::from_secs(seconds)).await?;
+    Ok(Json(body))
 }
 
 async fn raise_version(Admin(node): Admin) -> Answer<Done> {

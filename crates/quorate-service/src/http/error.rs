@@ -22,6 +22,9 @@ const STARTING_RETRY_AFTER_MS: u64 = 500;
 /// Delay before a retry that a node with too many connections suggests.
 const FULL_RETRY_AFTER_MS: u64 = 1000;
 
+/// Delay before a retry if the idempotency keys are full before cluster version 6. The leader does not say then when the next one expires.
+const KEYS_RETRY_AFTER: Duration = Duration::from_secs(60);
+
 /// An error response, with an [`ErrorBody`] in JSON. In a handler, `?` turns the errors of a node into one.
 #[derive(Debug, Clone)]
 pub struct ApiError {
@@ -229,14 +232,21 @@ impl From<ProposeError> for ApiError {
 }
 
 impl ApiError {
+    fn keys_full(retry_after: Duration, error: impl ToString) -> Self {
+        let mut this = Self::unavailable("too_many_idempotency_keys", error);
+        this.body.retry_after_ms = Some(retry_after.as_millis().try_into().unwrap_or(u64::MAX));
+        this
+    }
+
     fn not_accepted(reason: &NotAccepted, error: impl ToString) -> Self {
         match reason {
             NotAccepted::NoLeader { .. } => Self::unavailable("no_leader", error),
             NotAccepted::LeaderUnreachable { .. } => Self::unavailable("leader_unreachable", error),
             NotAccepted::NoSpace => Self::unavailable("no_space", error),
             NotAccepted::Invalid { .. } => Self::invalid(error),
+            NotAccepted::KeysFull { retry_after } => Self::keys_full(*retry_after, error),
             NotAccepted::TooManyKeys | NotAccepted::TooManyKeyBytes => {
-                Self::unavailable("too_many_idempotency_keys", error)
+                Self::keys_full(KEYS_RETRY_AFTER, error)
             }
             NotAccepted::Reused | NotAccepted::KeyReused => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "request_reused", error)

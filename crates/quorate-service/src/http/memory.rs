@@ -16,10 +16,11 @@ use std::time::Duration;
 use quorate::rt::nonpoison::Mutex;
 use tokio::time::Instant;
 
+use quorate_host::memory::MemoryShare;
+
 use super::RETRY_AFTER_MS;
 use super::error::ApiError;
 use crate::access::TokenId;
-use crate::budget::MemoryShare;
 
 /// Maximum memory of all requests in progress and their responses, in bytes.
 const REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
@@ -73,7 +74,7 @@ impl Memory {
 
     /// The memory that the budget of this process allows.
     pub(super) fn allowed() -> Arc<Self> {
-        Self::new(MemoryShare::REQUESTS.bytes(REQUEST_BYTES_MAX))
+        Self::new(MemoryShare::one_in(8).bytes(REQUEST_BYTES_MAX))
     }
 
     /// Begins the reservation of a request, which has no memory yet.

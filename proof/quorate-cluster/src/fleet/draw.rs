@@ -80,6 +80,10 @@ fn draw_in_memory(seed: u64, is_large: bool) -> Acts {
     let mut skips = SeededRng::of(seed, 0, 4);
     let mut own = SeededRng::of(seed, 0, 1);
     let mut tickets = SeededRng::of(seed, 0, 2);
+    let mut retention = SeededRng::of(seed, 0, 9);
+    if retention.chance(1, 6) {
+        draw.add(Verb::Retention, &[1 + retention.below(size), 1 + retention.below(groups)]);
+    }
     for _ in 0..3 + draw.random.below(3) {
         if skips.chance(1, 12) {
             let usual = std::mem::replace(&mut draw.random, Random::new(skips.below(u64::MAX)));

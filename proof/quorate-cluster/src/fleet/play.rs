@@ -191,6 +191,7 @@ impl Play<'_> {
             Verb::Wait => self.wait().await,
             Verb::FleetWrite => drop(clients.write(first, second, Load::None, true)),
             Verb::Ticket => self.ask_for_tickets(first, second),
+            Verb::Retention => self.outlast_short_retention(first, second).await?,
             Verb::FleetRead => drop(clients.read(first, second, Read::Quorum)),
             Verb::Lease => drop(clients.read(first, second, Read::Lease)),
             Verb::Burst => self.burst(first, second).await,

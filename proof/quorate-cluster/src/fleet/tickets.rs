@@ -10,6 +10,7 @@ use quorate_node::fleet::{GroupError, GroupId};
 use quorate_node::sessions::RequestId;
 use quorate_node::{IdempotencyKey, Time};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use crate::fleet::any_fleet::{AnyFleet, typed};
 use crate::fleet::checks::{Catalog, answer, unless, until};
@@ -24,6 +25,10 @@ use crate::promise::{Promise, Verdict, ensure};
 pub(crate) const LIFETIME: Duration = Duration::from_millis(1500);
 /// What a group promises of that while most clocks are right: 91 %, less 0.2 s.
 const LIFETIME_MIN: Duration = Duration::from_millis(1165);
+
+/// Retentions of idempotency keys. No run lasts as long as the second one.
+const SHORT_RETENTION: Duration = Duration::from_secs(4);
+const LONG_RETENTION: Duration = Duration::from_secs(86_400);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tickets {
@@ -82,6 +87,30 @@ impl Play<'_> {
             note_request(ticket);
             drop(clients.call(node, move |fleet| ask(fleet, group, ticket)));
         }
+    }
+
+    /// The retries of the next check must still find their keys, although the group got no command after the raise.
+    pub(crate) async fn outlast_short_retention(&mut self, node: Machine, group: GroupId) -> Verdict {
+        let clients = self.cluster.clients.clone();
+        let set = |retention| {
+            answer(
+                clients
+                    .call(node, move |fleet| async move { fleet.node().set_key_retention(retention).await }),
+            )
+        };
+        let is_first = self.import.is_none() && record::with(|record| record.tickets.is_empty());
+        // A cluster that is being upgraded refuses the setting.
+        if !self.is_calm || !is_first || set(SHORT_RETENTION).await.is_err() {
+            return Ok(());
+        }
+
+        self.ask_for_tickets(node, group);
+        sleep(SHORT_RETENTION / 4).await;
+        let raised = set(LONG_RETENTION).await;
+        ensure(raised.is_ok(), Promise::Serves, || format!("the retention is not raised: {raised:?}"))?;
+        sleep(2 * SHORT_RETENTION).await;
+        count("short retentions outlasted", 1);
+        Ok(())
     }
 
     /// All timers ring without a further command. They do so again after each client has repeated its request.

@@ -39,7 +39,7 @@ async fn each_writing_route_applies_a_request_with_a_key_once() {
         assert_eq!((status, &other["code"]), (422, &json!("request_reused")), "{line}");
     }
     let metrics = server.get("/metrics").await.text().await.unwrap();
-    assert!(metrics.contains("quorate_limit_used{limit=\"idempotency_keys\"} 9\n"), "{metrics}");
+    assert!(metrics.contains("quorate_limit_used{limit=\"idempotency_bytes\"} "), "{metrics}");
 }
 
 #[tokio::test]

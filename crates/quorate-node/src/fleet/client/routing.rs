@@ -57,6 +57,9 @@ impl FleetClient {
                 CallOutcome::TooManyKeyBytes => {
                     break GroupError::Request(NotAccepted::TooManyKeyBytes.into());
                 }
+                CallOutcome::KeysFull { retry_after } => {
+                    break GroupError::Request(NotAccepted::KeysFull { retry_after }.into());
+                }
                 CallOutcome::NoSpace => break GroupError::NoSpace { group },
                 CallOutcome::OverQuota { bytes, max } => break GroupError::OverQuota { group, bytes, max },
                 outcome => {

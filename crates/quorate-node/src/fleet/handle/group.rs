@@ -30,7 +30,7 @@ use crate::state::application::feed::{Feed, FeedError};
 use crate::state::application::response::{EncodedResponse, explain};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::records::client_sessions::digest_for_session;
-use crate::state::records::idempotency::{KeyedRequest, request_digest};
+use crate::state::records::idempotency::request_digest;
 use crate::storage::spool::Spool;
 
 /// One group of a [`Fleet`](crate::fleet::Fleet), by its id. Cheap to clone; it keeps the node running, as the fleet's handle does.
@@ -103,7 +103,7 @@ impl<S: StateMachine> Group<S> {
         response.decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })
     }
 
-    /// As [`Node::propose_with_key`](crate::Node::propose_with_key). Each group has keys and limits of its own.
+    /// As [`Node::propose_with_key`](crate::Node::propose_with_key). Each group has keys of its own, and all groups of a node share their memory.
     ///
     /// # Errors
     ///
@@ -120,8 +120,8 @@ impl<S: StateMachine> Group<S> {
         let frees_space = S::frees_space(&command);
         let encoded = self.encode(command, key.envelope_bytes(), &budget).await?;
 
-        let request = KeyedRequest { key, digest, needs_time: encoded.stamp().is_some() };
-        let keyed = encoded.with_key(&request).map_err(invalid)?;
+        let terms = self.client.inner().local.state().key_terms();
+        let keyed = encoded.with_key(&key, digest, terms).map_err(invalid)?;
 
         let response = self.send(keyed, frees_space, budget).await?;
         response.keyed().decode(S::FORMAT.into()).map_err(|cause| GroupError::NoResponse { cause })

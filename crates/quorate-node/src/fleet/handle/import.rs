@@ -29,7 +29,7 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// As for [`read_backup`](crate::recovery::read_backup). [`BackupError::NotRestored`] if a group cannot be created, or exists without being from
-    /// this backup, or if the copies of the keys would exceed [`Limits::key_bytes`](crate::fleet::Limits::key_bytes).
+    /// this backup, or if the copies of the keys would exceed [their memory](crate::Builder::memory_bytes_max).
     pub async fn import<Old: StateMachine, Parts: IntoIterator<Item = (GroupId, Placement, S)>>(
         &self,
         backup: impl Into<PathBuf>,

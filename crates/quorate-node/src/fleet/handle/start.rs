@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate::impls::TokioRuntime;
 use quorate::{AsyncRuntime as _, watch};
+use quorate_host::memory::MemoryShare;
 use quorate_host::{Host, fs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -181,15 +182,18 @@ fn new_setup(
     is_returning: bool,
 ) -> Setup {
     let state = node.inner().local.state();
+    node.inner().space.memory.keys.lower_limit(limits.key_bytes);
+    let session_bytes = MemoryShare::one_in(32).bytes_u64(limits.session_bytes);
     let setup = Setup {
         node: builder.id,
         host: builder.host.clone(),
         options: options_of(builder),
-        limits,
+        limits: Limits { session_bytes, ..limits },
         new_state: storage.new_state.clone(),
         clocks,
         timers: Arc::default(),
         deduplication: Default::default(),
+        queued_bytes_max: MemoryShare::one_in(16).bytes_u64(64 << 20),
         command_types: state.command_types().cloned(),
         log: storage.files.log.clone(),
         snapshots: storage.files.snapshots.clone(),

@@ -173,6 +173,11 @@ impl GroupProposal {
         bytes.into()
     }
 
+    /// A quick test of an encoded proposal. If it fails, the command has no timestamp, key or request id.
+    pub(crate) fn may_use_extras(bytes: &[u8]) -> bool {
+        bytes.last() == Some(&FORMAT_EXTRAS)
+    }
+
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         match decode_first(bytes).map_err(StateError::unreadable)? {
             (proposal, [] | [FORMAT_EXTRAS]) => Ok(proposal),

@@ -76,9 +76,7 @@ impl GroupExtras {
     /// The reply that is stored for the request id or the key of a command.
     pub(crate) fn stored_reply(&self, command: &LogCommand) -> Option<SessionReply> {
         match command.keyed() {
-            Some((request, _)) => {
-                self.keys.as_ref()?.stored_reply(&request, command.stamp()?).map(Into::into)
-            }
+            Some(_) => self.keys.as_ref()?.stored_reply(command).map(Into::into),
             None => self.clients.as_ref()?.response(command.request?.id).cloned(),
         }
     }

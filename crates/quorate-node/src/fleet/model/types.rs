@@ -128,13 +128,14 @@ pub struct Limits {
     /// Maximum threads for state machines. A slow group occupies one of them. Up to half of them, rounded up, load states after a
     /// start. The default is 64.
     pub workers: usize,
-    /// Memory for the idempotency keys of all replicas, in bytes. The default is 512 MiB.
+    /// Maximum memory for the idempotency keys of all replicas, in bytes, if that should be less than their share of the
+    /// [node's memory](crate::Builder::memory_bytes_max). By default, they get that share.
     ///
-    /// Above it, each group that this node leads refuses further keys, unless it has less than an even share of the limit. Followers
-    /// keep what their leaders accept, so the total can be a few times larger. Give all nodes the same limit.
+    /// Above it, each group that this node leads refuses further keys, unless it has less than an even share of the limit.
     pub key_bytes: u64,
-    /// The same for the sessions of clients with request ids. The default is 256 MiB. Above it, such a group evicts the older half of its
-    /// sessions, whose retries are then [expired](crate::ProposeError::Expired).
+    /// Maximum memory for the sessions of clients with request ids. The default is 256 MiB, and they get at most a 32nd of the node's
+    /// memory. Above it, each group that this node leads and that has more than an even share evicts the older half of its sessions.
+    /// Their retries are then [expired](crate::ProposeError::Expired).
     pub session_bytes: u64,
 }
 
@@ -145,7 +146,7 @@ impl Default for Limits {
             group_bytes: 1 << 30,
             snapshots: 4,
             workers: 64,
-            key_bytes: 512 << 20,
+            key_bytes: u64::MAX,
             session_bytes: 256 << 20,
         }
     }

@@ -130,6 +130,10 @@ pub(crate) enum CallOutcome {
     Rejected(Box<ProposeError>),
     /// As [`ApplyReply::Tagged`]: the command was applied.
     Tagged(Bytes),
+    /// As [`NotAccepted::KeysFull`](crate::errors::NotAccepted::KeysFull). Only for a command of cluster version 6.
+    KeysFull {
+        retry_after: std::time::Duration,
+    },
 }
 
 impl LinkRequest {
@@ -149,11 +153,12 @@ impl LinkResponse {
     /// Precedes each [`CoalescedHeartbeat`](Self::CoalescedHeartbeat) of a node whose disk is full. No request has the number 0.
     pub(crate) const DISK_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::NO_SPACE };
 
-    /// The same for a node that wants no leadership transfers, for a disk that hangs, and for a full memory.
+    /// The same for a node that wants no leadership transfers, for a disk that hangs, for a full memory, and for one that is full of keys.
     pub(crate) const DECLINES_TRANSFERS: Self =
         Self::Replica { number: 0, response: ReplicaResponse::Received };
     pub(crate) const DISK_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Refused };
     pub(crate) const MEMORY_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Conflict };
+    pub(crate) const KEYS_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Matched(None) };
 
     /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {

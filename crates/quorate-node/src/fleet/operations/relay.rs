@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_grpc::FrameStream;
+use quorate_host::memory::MemoryShare;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -67,7 +68,7 @@ pub(crate) async fn serve_relayed<F: Future<Output = Bytes>>(
 ) {
     let mut streams = client.inner().peers.accept(StreamPurpose::Relay(channel));
     let respond = &respond;
-    let undelivered = &Semaphore::new(UNDELIVERED_BYTES_MAX);
+    let undelivered = &Semaphore::new(MemoryShare::one_in(16).bytes(UNDELIVERED_BYTES_MAX));
     let served = stream::poll_fn(|cx| streams.poll_recv(cx)).for_each_concurrent(
         SERVED_MAX,
         |(_, _, stream)| async move {

@@ -110,7 +110,10 @@ impl TimerTask {
     async fn propose(&self, to: ReplicaId) -> Result<bool, GroupError> {
         let mut command = match self.queue.get(to).map(|timer| timer.kind) {
             Some(TimerKind::Wake) => LogCommand::wake(self.wake_version),
-            Some(TimerKind::KeyExpiry) => LogCommand::expire_keys(),
+            Some(TimerKind::KeyExpiry) => {
+                let retention = self.preparer.node.local.state().key_terms().map(|terms| terms.retention);
+                LogCommand::expire_keys(retention)
+            }
             None => return Ok(true),
         };
         self.preparer.check_readers(&command)?;

@@ -61,6 +61,8 @@ pub(crate) struct Setup {
     pub(crate) clocks: Clocks,
     pub(crate) timers: Arc<TimerQueue>,
     pub(crate) deduplication: NodeUsage,
+    /// Maximum bytes that wait for the disk before leaders accept no more commands.
+    pub(crate) queued_bytes_max: u64,
     pub(crate) command_types: Option<Arc<CommandTypes>>,
     pub(crate) log: SharedLog<HostDirectory>,
     pub(crate) snapshots: GroupSnapshots,

@@ -82,6 +82,7 @@ pub(crate) struct Links {
     pub(crate) own_disk_hangs: bool,
     pub(crate) own_disk_is_slow: bool,
     pub(crate) own_memory_is_full: bool,
+    pub(crate) own_keys_are_full: bool,
     faults: LinkFaults,
     unreachable: Arc<UnreachableNodes>,
 }
@@ -91,6 +92,7 @@ pub(crate) struct Links {
 pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) lacks_memory: bool,
+    pub(crate) are_keys_full: bool,
     pub(crate) hangs: bool,
     /// It loads states after its start, it is stopping, or its disk is too slow to win the election after a transfer.
     pub(crate) declines_transfers: bool,
@@ -218,6 +220,7 @@ impl Links {
             own_disk_hangs: false,
             own_disk_is_slow: false,
             own_memory_is_full: false,
+            own_keys_are_full: false,
             faults: LinkFaults::default(),
             unreachable,
         }
@@ -583,6 +586,9 @@ impl Links {
         }
         if self.own_memory_is_full {
             self.respond(stream, &LinkResponse::MEMORY_FULL);
+        }
+        if self.own_keys_are_full {
+            self.respond(stream, &LinkResponse::KEYS_FULL);
         }
         if declines_transfers || self.own_disk_is_slow {
             self.respond(stream, &LinkResponse::DECLINES_TRANSFERS);

@@ -20,7 +20,7 @@ use crate::state::application::state_machine::StateMachine;
 
 /// The version of an envelope whose payload is only the command. It is independent of the application's command version.
 ///
-/// The node's own entries use 5, 6 and 9 (`state/records/replicated_metadata.rs`), and 128 and 129
+/// The node's own entries use 5, 6 and 9 (`state/records/replicated_metadata.rs`), and 128 to 130
 /// (`state/records/settings.rs`). 7 is not in use.
 pub(crate) const ENVELOPE: u8 = 3;
 /// The oldest version that this program reads. Its commands have no request.
@@ -34,10 +34,12 @@ pub(crate) const ENVELOPE_KEYED: u8 = 8;
 pub(crate) const ENVELOPE_DIGESTED: u8 = 10;
 /// The same with a timestamp before the digest.
 pub(crate) const ENVELOPE_STAMPED_DIGESTED: u8 = 11;
-/// As [`ENVELOPE_KEYED`], for a command that is applied only after the previous command of its batch. From cluster version 6.
-pub(crate) const ENVELOPE_KEYED_NEXT: u8 = 12;
+/// As [`ENVELOPE_KEYED`], with the terms of the key after the timestamp. From cluster version 6.
+pub(crate) const ENVELOPE_KEYED_WITH_TERMS: u8 = 12;
 /// The size of the digest of a request, in bytes.
 const DIGEST_BYTES: usize = 8;
+/// The size of the terms of a key, in bytes.
+const TERMS_BYTES: usize = 13;
 /// The size of a timestamp, in bytes.
 pub(crate) const STAMP_BYTES: usize = 8;
 
@@ -262,9 +264,14 @@ impl LogCommand {
         Some((u64::from_le_bytes(*digest), command))
     }
 
-    /// The size that the limit on commands applies to. It leaves out the digest, so that a raise of the cluster version refuses no command.
+    /// The size that the limit on commands applies to. It leaves out what cluster version 6 adds, so that the raise refuses no command.
     pub(crate) fn limited_bytes(&self) -> usize {
-        self.payload.len() - self.digested().map_or(0, |_| DIGEST_BYTES)
+        let added = match self.envelope {
+            ENVELOPE_DIGESTED | ENVELOPE_STAMPED_DIGESTED => DIGEST_BYTES,
+            ENVELOPE_KEYED_WITH_TERMS => TERMS_BYTES,
+            _ => 0,
+        };
+        self.payload.len().saturating_sub(added)
     }
 
     /// The encoded command of the application; `None` for the node's own entries.
@@ -272,7 +279,7 @@ impl LogCommand {
         match self.envelope {
             ENVELOPE_MIN..=ENVELOPE => Some(&self.payload),
             ENVELOPE_STAMPED => self.payload.get(STAMP_BYTES..),
-            ENVELOPE_KEYED | ENVELOPE_KEYED_NEXT => Some(self.keyed()?.1),
+            ENVELOPE_KEYED | ENVELOPE_KEYED_WITH_TERMS => Some(self.keyed()?.application_payload),
             ENVELOPE_DIGESTED | ENVELOPE_STAMPED_DIGESTED => Some(self.digested()?.1),
             _ => None,
         }
@@ -286,11 +293,11 @@ impl LogCommand {
     pub fn decode<T: Serialize + DeserializeOwned>(&self) -> Result<T, String> {
         let payload = self.application_payload().ok_or_else(|| match self.envelope {
             ENVELOPE_STAMPED => "its stamp is missing".to_owned(),
-            ENVELOPE_KEYED | ENVELOPE_KEYED_NEXT => "its idempotency key cannot be read".to_owned(),
+            ENVELOPE_KEYED | ENVELOPE_KEYED_WITH_TERMS => "its idempotency key cannot be read".to_owned(),
             ENVELOPE_DIGESTED | ENVELOPE_STAMPED_DIGESTED => "the digest of its request is missing".to_owned(),
             other => format!(
                 "its envelope has version {other}, this program reads {ENVELOPE_MIN} to {ENVELOPE_STAMPED}, {ENVELOPE_KEYED}, and \
-                 {ENVELOPE_DIGESTED} to {ENVELOPE_KEYED_NEXT}"
+                 {ENVELOPE_DIGESTED} to {ENVELOPE_KEYED_WITH_TERMS}"
             ),
         })?;
         unpanicked(|| self.format.decode(payload)).unwrap_or_else(Err)

@@ -243,6 +243,20 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         false
     }
 
+    /// The memory that grows with the state, in bytes, such as an index that is not on the disk. By default, this is 0. Leave out caches
+    /// with a fixed size.
+    ///
+    /// The node calls this after each transaction, so it must be fast.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Whether a command may increase [`memory_bytes`](Self::memory_bytes). Only such commands are refused while the memory is full. By
+    /// default, no command does.
+    fn grows_memory(_command: &Self::Command) -> bool {
+        false
+    }
+
     /// As [`StateMachine::requested`].
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)
@@ -446,6 +460,14 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
     fn frees_space(command: &S::Command) -> bool {
         S::frees_space(command)
+    }
+
+    fn grows_memory(command: &S::Command) -> bool {
+        S::grows_memory(command)
+    }
+
+    fn memory_bytes(&self) -> Option<u64> {
+        Some(S::memory_bytes(self))
     }
 
     fn requested(command: &S::Command) -> Option<&S::Command> {

@@ -50,10 +50,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// Whether a command makes the state smaller.
     fn frees_space(&self, command: &LogCommand) -> bool;
 
+    /// Whether a command may let the state take more memory. The node's own entries never do.
+    fn grows_memory(&self, command: &LogCommand) -> bool;
+
     /// The last result of [`StateMachine::memory_bytes`]. Does not wait for a command.
-    fn memory_bytes(&self) -> Option<u64> {
-        None
-    }
+    fn memory_bytes(&self) -> Option<u64>;
 
     /// Applies a command. The response is encoded only if a caller waits for it.
     ///
@@ -292,6 +293,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         command.decode().is_ok_and(|command| S::frees_space(&command))
     }
 
+    fn grows_memory(&self, command: &LogCommand) -> bool {
+        command.decode().is_ok_and(|command| S::grows_memory(&command))
+    }
+
     fn memory_bytes(&self) -> Option<u64> {
         *self.memory_bytes.lock()
     }
@@ -319,12 +324,18 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn change(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
-        let _locked = self.machine.write().unwrap_or_else(PoisonError::into_inner);
-        change().inspect(|last| self.index.store(*last, Ordering::Relaxed))
+        let machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
+        let last = change().inspect(|last| self.index.store(*last, Ordering::Relaxed))?;
+        *self.memory_bytes.lock() = machine.memory_bytes();
+        Ok(last)
     }
 
     fn transact(&self, change: Box<dyn FnOnce() -> io::Result<u64> + '_>) -> io::Result<u64> {
-        self.transactions.write(|| change().inspect(|last| self.index.store(*last, Ordering::Relaxed)))
+        let last = self
+            .transactions
+            .write(|| change().inspect(|last| self.index.store(*last, Ordering::Relaxed)))?;
+        *self.memory_bytes.lock() = self.read().memory_bytes();
+        Ok(last)
     }
 
     fn expect_snapshot(&self, index: u64) {

@@ -12,6 +12,7 @@ use std::{fmt, mem};
 
 use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
+use quorate_host::memory::MemoryShare;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::evicted_keys::EvictedKeys;
@@ -412,7 +413,7 @@ impl<E> Default for Feed<E> {
         Self(Arc::new(Mutex::new(RecentEvents {
             events: VecDeque::new(),
             bytes: 0,
-            limits: (EVENTS_MAX, EVENTS_BYTES_MAX),
+            limits: (EVENTS_MAX, MemoryShare::one_in(32).bytes(EVENTS_BYTES_MAX)),
             complete_after: 0,
             evicted: EvictedKeys::default(),
             waiting: BTreeMap::new(),

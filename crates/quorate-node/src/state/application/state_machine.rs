@@ -266,10 +266,17 @@ pub trait StateMachine: Snapshot {
         false
     }
 
-    /// The memory that the state occupies, in bytes, for [`Builder::memory_bytes_max`](crate::Builder::memory_bytes_max).
+    /// Whether a command may let the state take more memory. Only such commands are refused while the memory is full. By default, these
+    /// are all that do not [free space](Self::frees_space). Return `false` also for a command such as the renewal of a lease.
+    fn grows_memory(command: &Self::Command) -> bool {
+        !Self::frees_space(command)
+    }
+
+    /// The memory that the state occupies, in bytes, for [`Builder::memory_bytes_max`](crate::Builder::memory_bytes_max). The node asks
+    /// after each command, so keep a running total.
     ///
-    /// The node asks after each command, so keep a running total. Implement [`frees_space`](Self::frees_space) too, or a full state
-    /// refuses its own deletions. By default, the size is unknown: an alarm warns of a large process, but no command is refused.
+    /// By default, the size is unknown, and the whole process counts as the state. That is safe, but other parts of the program count
+    /// too, and a process often keeps its size after deletions until it is restarted.
     fn memory_bytes(&self) -> Option<u64> {
         None
     }

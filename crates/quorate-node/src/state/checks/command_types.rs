@@ -363,7 +363,7 @@ impl CommandTypes {
             return Ok(());
         }
         keys.responses_by_position().try_for_each(|bytes| {
-            self.first_use_of(self.program.response, Encoding::Postcard, Some(bytes), true).map(drop)
+            self.first_use_of(self.program.response, Encoding::Postcard, Some(&bytes), true).map(drop)
         })
     }
 

@@ -5,6 +5,7 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 use quorate::sessions::{Lookup, RequestId, Sessions};
+use quorate_host::memory::MemoryShare;
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::state::application::cluster_version::ClusterVersion;
@@ -14,6 +15,9 @@ use crate::state::records::idempotency::{is_same_request, request_digest};
 
 /// Maximum number of sessions for which [`ClientSessions::check`] reads the whole table.
 const CHECKED_SESSIONS_MAX: usize = 32;
+
+/// The memory of a session beside its reply, in bytes.
+const SESSION_OVERHEAD_BYTES: usize = 200;
 
 /// A table of sessions, and a local limit for its tagged replies.
 ///
@@ -33,12 +37,15 @@ pub(crate) struct ClientSessions {
     table: Sessions<SessionReply>,
     /// The sum of [`ApplyReply::local_size`].
     local_bytes: usize,
+    /// The limit of that sum: the table's limit for responses, or less on a node with little memory.
+    local_bytes_max: usize,
 }
 
 impl ClientSessions {
-    /// The size of all replies on this member.
-    pub(crate) fn bytes(&self) -> usize {
-        self.table.response_bytes().saturating_add(self.local_bytes)
+    /// The memory of the table on this member, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let replies = self.table.response_bytes().saturating_add(self.local_bytes);
+        replies.saturating_add(self.len() * SESSION_OVERHEAD_BYTES) as u64
     }
 
     /// The size of the tagged replies.
@@ -62,7 +69,7 @@ impl ClientSessions {
         let sizes: Vec<_> = answers.map(|answer| answer.reply.local_size()).collect();
         assert_eq!(self.local_bytes, sizes.iter().sum::<usize>(), "C2: the tagged replies are counted");
         assert!(
-            self.local_bytes <= self.response_bytes_max() || sizes.contains(&self.local_bytes),
+            self.local_bytes <= self.local_bytes_max || sizes.contains(&self.local_bytes),
             "C3: the tagged replies are within the limit"
         );
     }
@@ -74,11 +81,11 @@ impl ClientSessions {
     /// Empties the oldest tagged replies if they exceed the limit. Frees an eighth of the limit at once, so that it rarely has to sort.
     /// The newest reply stays.
     fn enforce_local_limit(&mut self) {
-        if self.local_bytes <= self.response_bytes_max() {
+        if self.local_bytes <= self.local_bytes_max {
             return;
         }
 
-        let target = self.table.response_bytes_max() / 8 * 7;
+        let target = self.local_bytes_max / 8 * 7;
         let mut replies =
             Vec::from_iter(self.table.responses_mut().filter(|(_, it)| it.reply.local_size() > 0));
         replies.sort_unstable_by_key(|(index, _)| *index);
@@ -94,7 +101,8 @@ impl ClientSessions {
 
 impl From<Sessions<SessionReply>> for ClientSessions {
     fn from(table: Sessions<SessionReply>) -> Self {
-        let mut sessions = Self { table, local_bytes: 0 };
+        let local_bytes_max = MemoryShare::one_in(32).bytes(table.response_bytes_max());
+        let mut sessions = Self { table, local_bytes: 0, local_bytes_max };
         sessions.recount();
         // The rows of a state on disk may still hold replies that were emptied in memory.
         sessions.enforce_local_limit();

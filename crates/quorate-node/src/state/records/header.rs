@@ -15,7 +15,8 @@ use crate::state::records::old_formats;
 use crate::state::records::raft_types::{AppliedPosition, NodeConfig, NodeTypes};
 use crate::state::records::replicated_metadata::TimeAndMetadata;
 
-/// The newest format version of a header. It has the content of version 6, and means cluster version 6.
+/// The newest format version of a header. It means cluster version 6, and has the content of version 6 without the records of idempotency
+/// keys. These follow the header as a stream, because they may take gigabytes.
 pub(crate) const SNAPSHOT_FORMAT: u32 = 8;
 
 /// The same for cluster version 5.
@@ -67,12 +68,12 @@ impl<C: NodeTypes> FrozenState<C> {
         // Serde skips the settings, extras and keys within the position, so that its encoding stays that of format 2.
         let (settings, extras) = (&self.position.members.settings, &self.position.extras);
         let (format, header) = if extras.version >= ClusterVersion::V4 {
-            let keys = extras.keys.is_used().then_some(&extras.keys);
-            let format = match extras.version {
-                ClusterVersion::V4 => SNAPSHOT_FORMAT_V4,
-                ClusterVersion::V5 => SNAPSHOT_FORMAT_V5,
-                _ => SNAPSHOT_FORMAT,
+            let (format, keys) = match extras.version {
+                ClusterVersion::V4 => (SNAPSHOT_FORMAT_V4, extras.keys.clone()),
+                ClusterVersion::V5 => (SNAPSHOT_FORMAT_V5, extras.keys.clone()),
+                _ => (SNAPSHOT_FORMAT, extras.keys.without_records()),
             };
+            let keys = keys.is_used().then_some(keys);
             (format, encode(&(&self.position, settings, extras, keys, &self.sessions)))
         } else if *extras != TimeAndMetadata::default() {
             match extras.keys.is_used() {
@@ -94,22 +95,33 @@ impl<C: NodeTypes> FrozenState<C> {
         out.write_all(&format.to_le_bytes())?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&header)?;
+        if format == SNAPSHOT_FORMAT {
+            extras.keys.write_records(out)?;
+        }
         (self.write)(out)
     }
 }
 
-/// Reads the position in the header of a snapshot, and leaves `input` at the application's part.
+/// Reads the position in the header of a snapshot, without the records of idempotency keys. Leaves `input` at the application's part.
 pub(crate) fn read_header<C: NodeTypes>(input: &mut dyn Read) -> io::Result<AppliedPosition<C>> {
     let (format, header) = read_encoded_header(input)?;
-    split_header(format, &header).map(|(position, _)| position)
+    let (mut position, _) = split_header::<C>(format, &header)?;
+    if format == SNAPSHOT_FORMAT {
+        position.extras.keys.skip_records(input)?;
+    }
+    position.extras.keys = position.extras.keys.without_records();
+    Ok(position)
 }
 
-/// As [`read_header`], but also decodes the sessions.
+/// As [`read_header`], but also reads these records, and the sessions.
 pub(crate) fn read_whole_header<C: NodeTypes>(
     input: &mut dyn Read,
 ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {
     let (format, header) = read_encoded_header(input)?;
-    let (position, rest) = split_header(format, &header)?;
+    let (mut position, rest) = split_header::<C>(format, &header)?;
+    if format == SNAPSHOT_FORMAT {
+        position.extras.keys.read_records(input)?;
+    }
     let sessions = if rest.is_empty() { Sessions::default() } else { decode(rest).map_err(unreadable)? };
     Ok((position, sessions))
 }

@@ -158,7 +158,7 @@ impl MetadataRows {
             metadata.rows.push(row);
         }
         let mut metadata = metadata.ok_or_else(|| invalid("the state has lost its Raft metadata"))?;
-        metadata.rows.keys = KeyRows::read(&keys)?;
+        metadata.rows.keys = KeyRows::read(keys)?;
         metadata.position.extras.keys = metadata.rows.keys.table();
         Ok(metadata)
     }
@@ -170,7 +170,7 @@ impl MetadataRows {
     }
 }
 
-/// The idempotency keys as they are stored, each in a row of its own.
+/// The idempotency keys as they are stored in rows.
 #[derive(Debug, Default)]
 pub(crate) struct KeyRows(IdempotencyTable);
 
@@ -184,7 +184,7 @@ impl KeyRows {
     }
 
     /// Call this after the format of the other rows is checked. A newer format would otherwise look like damage.
-    pub(crate) fn read(rows: &[Row]) -> io::Result<Self> {
+    pub(crate) fn read(rows: Vec<Row>) -> io::Result<Self> {
         IdempotencyTable::read_rows(rows).map(Self)
     }
 

@@ -13,17 +13,17 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::Time;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
-    ApplyReply, ENVELOPE_KEYED, ENVELOPE_KEYED_NEXT, ENVELOPE_STAMPED, ENVELOPE_STAMPED_DIGESTED, LogCommand,
-    STAMP_BYTES,
+    ApplyReply, ENVELOPE_KEYED, ENVELOPE_KEYED_WITH_TERMS, ENVELOPE_STAMPED, ENVELOPE_STAMPED_DIGESTED,
+    LogCommand, STAMP_BYTES, decode, encode,
 };
 use crate::state::application::erased::ApplyPoint;
-use crate::state::records::idempotency::IdempotencyTable;
+use crate::state::records::idempotency::{IdempotencyTable, KeyRetention};
 
 /// The envelope of an entry that wakes the state. Its payload is only the timestamp.
 const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_METADATA: u8 = 6;
-/// The envelope of an entry that drops the idempotency keys of an idle group in a fleet. Its payload is only the timestamp.
+/// The envelope of an entry that drops the idempotency keys of an idle group in a fleet. Its payload is the timestamp, and from cluster version 6 on the retention.
 const ENVELOPE_KEY_EXPIRY: u8 = 9;
 
 /// Maximum size of a *small* command, in bytes. Small commands have their own window on the leader, so they do not wait behind large ones.
@@ -102,13 +102,21 @@ impl LogCommand {
     }
 
     /// An entry that drops the keys of a group if all are expired, with space for a timestamp. The application does not see it.
-    pub(crate) fn expire_keys() -> Self {
-        Self { envelope: ENVELOPE_KEY_EXPIRY, ..Self::wake(0) }
+    ///
+    /// An idle group learns of a longer retention only through this entry.
+    pub(crate) fn expire_keys(retention: Option<KeyRetention>) -> Self {
+        let payload = match retention {
+            Some(retention) => encode(&([0_u8; STAMP_BYTES], retention)),
+            None => encode(&[0_u8; STAMP_BYTES]),
+        };
+        let Ok(payload) = payload else { unreachable!("postcard encodes numbers") };
+        Self { envelope: ENVELOPE_KEY_EXPIRY, ..Self::new(payload) }
     }
 
-    /// The timestamp of such an entry.
-    pub(crate) fn key_expiry(&self) -> Option<Time> {
-        self.stamp().filter(|_| self.envelope == ENVELOPE_KEY_EXPIRY)
+    /// The timestamp of such an entry, and its retention.
+    pub(crate) fn key_expiry(&self) -> Option<(Time, Option<KeyRetention>)> {
+        let now = self.stamp().filter(|_| self.envelope == ENVELOPE_KEY_EXPIRY)?;
+        Some((now, decode(self.payload.get(STAMP_BYTES..)?).ok()))
     }
 
     /// Replaces the replicated metadata, if it has this revision.
@@ -124,7 +132,7 @@ impl LogCommand {
 
     /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
     pub(crate) fn application_stamp(&self) -> Option<Time> {
-        self.stamp().filter(|_| self.keyed().is_none_or(|(request, _)| request.needs_time))
+        self.stamp().filter(|_| self.keyed().is_none_or(|keyed| keyed.request.needs_time))
     }
 
     pub(crate) fn is_wake(&self) -> bool {
@@ -139,7 +147,7 @@ impl LogCommand {
                 | ENVELOPE_STAMPED_DIGESTED
                 | ENVELOPE_WAKE
                 | ENVELOPE_KEYED
-                | ENVELOPE_KEYED_NEXT
+                | ENVELOPE_KEYED_WITH_TERMS
                 | ENVELOPE_KEY_EXPIRY
         );
         let stamp = self.payload.first_chunk().filter(|_| is_stamped)?;

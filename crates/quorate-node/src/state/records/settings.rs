@@ -20,6 +20,8 @@ use crate::state::application::command::{LogCommand, decode, encode};
 const ENVELOPE: u8 = 128;
 /// The envelope of a command that raises the cluster version.
 const ENVELOPE_VERSION: u8 = 129;
+/// The envelope of a command that sets the retention of idempotency keys. From cluster version 6.
+const ENVELOPE_KEY_RETENTION: u8 = 130;
 
 /// What operators have set for the whole cluster. It is replicated through the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +63,10 @@ impl ClusterSettings {
 pub(crate) enum ClusterCommand {
     Settings(ClusterSettings),
     RaiseVersion(ClusterVersion),
+    /// The table of keys holds this setting, so that a restore keeps it together with them.
+    KeyRetention {
+        seconds: u32,
+    },
 }
 
 impl ClusterCommand {
@@ -68,8 +74,9 @@ impl ClusterCommand {
         let (envelope, payload) = match self {
             Self::Settings(settings) => (ENVELOPE, encode(settings)?),
             Self::RaiseVersion(version) => (ENVELOPE_VERSION, encode(version)?),
+            Self::KeyRetention { seconds } => (ENVELOPE_KEY_RETENTION, encode(seconds)?),
         };
-        // With this command version, a release that knows neither envelope stops too.
+        // With this command version, a release that knows none of these envelopes stops too.
         Ok(LogCommand { envelope, version: u32::MAX, ..LogCommand::new(payload) })
     }
 
@@ -87,7 +94,8 @@ impl ClusterCommand {
                 version if version <= ClusterVersion::NEWEST => Ok(Self::RaiseVersion(version)),
                 version => too_new("cluster version", version.0, ClusterVersion::NEWEST.0),
             },
-            other => too_new("format", other.into(), ENVELOPE_VERSION.into()),
+            ENVELOPE_KEY_RETENTION => decode(payload).map(|seconds| Self::KeyRetention { seconds }),
+            other => too_new("format", other.into(), ENVELOPE_KEY_RETENTION.into()),
         })
     }
 }

@@ -30,7 +30,7 @@ use crate::state::application::erased::ApplicationState;
 use crate::state::application::fingerprint::mix;
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::stream::write_checked;
-use crate::state::records::header::read_header;
+use crate::state::records::header::read_whole_header;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::records::replicated_metadata::TimeAndMetadata;
 use crate::storage::backup_file::{BackupError, BackupInfo, time_and_date, verify_opened};
@@ -163,10 +163,11 @@ impl DividedBackup {
         spool: Spool,
     ) -> Result<Self, BackupError> {
         let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
-        let (content, position, info) = verify_opened(file, opened)?;
+        let (content, _, info) = verify_opened(file, opened)?;
         let time_and_date = time_and_date(content.meta());
         let mut snapshot = StateBytes::from(content);
-        read_header::<NodeConfig>(&mut snapshot).map_err(|error| damaged(error.to_string()))?;
+        let (position, _) =
+            read_whole_header::<NodeConfig>(&mut snapshot).map_err(|error| damaged(error.to_string()))?;
 
         let parts = SpooledParts { spool, ..SpooledParts::default() };
         let mut import = StreamedImport { snapshot, parts, error: None };
@@ -217,7 +218,7 @@ impl SpooledParts {
         let mut keys = old.keys;
         let now = old.time.max(keys.time()).max(time_and_date.map(|(time, _)| time));
         let has_keys = !keys.drop_expired(now.unwrap_or_default());
-        let key_bytes = keys.memory_bytes().saturating_mul(self.parts.len() as u64);
+        let key_bytes = keys.usage().bytes.saturating_mul(self.parts.len() as u64);
         let extras = GroupExtras { time: old.time, keys: has_keys.then_some(keys), ..GroupExtras::default() };
         let extras = Bytes::from(extend(Vec::new(), &extras));
 
@@ -269,11 +270,11 @@ impl Importer {
             return Ok(Restored { existing: existing.count() as u64, ..Restored::default() });
         }
 
-        let key_bytes_max = self.client.setup.limits.key_bytes;
+        let key_bytes_max = self.client.inner().space.memory.keys.bytes_max();
         if backup.key_bytes > key_bytes_max {
             let cause = format!(
                 "each group needs a copy of its idempotency keys, and these would take {} bytes of memory, more than the {key_bytes_max} \
-                 of `Limits::key_bytes`; raise that limit, or take the backup an hour after the last write with a key",
+                 that a node has for keys; add memory, or take the backup when the keys of the last write have expired",
                 backup.key_bytes
             );
             return Err(BackupError::NotRestored { what: "the backup".to_owned(), cause });

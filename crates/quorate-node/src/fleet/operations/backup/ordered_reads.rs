@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use quorate_core::Membership;
 use quorate_core::quorum::Quorum;
+use quorate_host::memory::MemoryShare;
 use tokio::time::timeout;
 
 use crate::api::member::NodeId;
@@ -137,7 +138,7 @@ impl<'a> OrderedReads<'a> {
         for source in join_all(sources).await {
             let Some((node, status)) = source else { break };
             bytes = bytes.saturating_add(status.snapshot_bytes).saturating_add(status.log_bytes);
-            if bytes > BATCH_BYTES_MAX {
+            if bytes > MemoryShare::one_in(16).bytes_u64(BATCH_BYTES_MAX) {
                 break;
             }
             let read = self.backoff.query(node, self.queries.state_on(node, status.id, status.generation));

@@ -22,8 +22,10 @@ use crate::fleet::runtime::context::Setup;
 use crate::fleet::runtime::driver::{DriverRequest, InitialSnapshot};
 use crate::fleet::runtime::snapshot_files;
 use crate::fleet::store::replica_state::ReplicaState;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::read_checked;
+use crate::state::records::idempotency::IdempotencyTable;
 
 /// Maximum index of a snapshot from which a group starts.
 const SEED_INDEX_MAX: u64 = 1 << 62;
@@ -84,6 +86,7 @@ impl GroupAdmin {
         let load_began = Instant::now();
         let loaded = self.run_blocking(move |setup| LoadedSeed::load(setup, id, state, source)).await;
         let seed = loaded.map_err(|error| seed_error(id, &error))?;
+        self.check_keys(&seed.machine)?;
         let mut budget = client.budget();
         if load_began.elapsed() > client.setup.options.lease {
             // A node of the placement may have left during a long load.
@@ -114,6 +117,21 @@ impl GroupAdmin {
 
         client.requests.send(DriverRequest::Seed(snapshot)).await.map_err(|_| budget.unknown(id))?;
         self.until_placed(id, generation, &mut budget).await
+    }
+
+    /// Refuses a state from another cluster with idempotency keys that a member of this cluster may not read.
+    fn check_keys(&self, state: &ReplicaState) -> Result<(), GroupError> {
+        let version = self.client.inner().local.state().cluster_version();
+        let header = state.header();
+        let keys = header.extras.as_ref().and_then(|extras| extras.keys.as_ref());
+        if version < ClusterVersion::V6 && keys.is_some_and(IdempotencyTable::needs_version_6) {
+            let cause = format!(
+                "its idempotency keys need cluster version 6, and this cluster has version {}; complete its upgrade first",
+                version.0
+            );
+            return Err(GroupError::Invalid { cause });
+        }
+        Ok(())
     }
 
     /// Refuses a state that does not fit on this node, even without the local replica of the `old` group.

@@ -86,17 +86,10 @@ async fn unhealthy_groups(client: &TimedClient) -> Option<(Vec<GroupId>, Vec<Str
     Some((unhealthy.collect(), survey.problems()))
 }
 
-/// Lets the node warn before the groups or their idempotency keys reach their limits.
+/// Lets the node warn before the groups reach their limit.
 pub(crate) fn watch_limits(client: &TimedClient) {
     let weak = client.downgrade();
     client.node.watch_limit("groups", "remove or merge groups", move || {
         (weak.upgrade().map_or(0, |client| client.group_count()), GROUPS_MAX)
-    });
-
-    let usage = client.setup.deduplication.clone();
-    let max = client.setup.limits.key_bytes;
-    let advice = "groups refuse new idempotency keys at the limit; let busy clients use request ids, or raise `Limits::key_bytes`";
-    client.node.watch_limit("group_key_bytes", advice, move || {
-        [usage.get().key_bytes, max].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).into()
     });
 }

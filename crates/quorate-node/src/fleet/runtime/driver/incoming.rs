@@ -126,6 +126,7 @@ impl FleetDriver {
             _ if response == LinkResponse::DISK_FULL => link.reported.is_full = true,
             _ if response == LinkResponse::DISK_HANGS => link.reported.hangs = true,
             _ if response == LinkResponse::MEMORY_FULL => link.reported.lacks_memory = true,
+            _ if response == LinkResponse::KEYS_FULL => link.reported.are_keys_full = true,
             _ if response == LinkResponse::DECLINES_TRANSFERS => link.reported.declines_transfers = true,
             LinkResponse::Replica { number, response } => {
                 if let Some(pending) = link.take_response(number, &mut self.context.ready) {

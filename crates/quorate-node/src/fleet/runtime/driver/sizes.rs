@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::FleetDriver;
 use crate::fleet::runtime::reclaim::StoredReplica;
 
-/// Interval at which the memory is counted while the log is idle. States also grow when they are loaded or installed.
-const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause between two counts of the memory, for each replica. A count then takes a few percent of the driver's time at most.
+const PAUSE_PER_REPLICA: Duration = Duration::from_micros(3);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 
 /// States that may exist twice, for each of [`Limits::snapshots`](crate::fleet::Limits::snapshots): one is written, and two arrive.
 const COPIES_PER_SNAPSHOT: usize = 3;
@@ -15,15 +16,21 @@ impl FleetDriver {
     pub(super) fn count_memory(&mut self) {
         let setup = &self.context.setup;
         let memory = &self.context.inner.space.memory;
-        let is_due = self.has_log_changed || self.context.now >= self.next_memory_count;
-        if !is_due || !memory.has_limit() || setup.slots().is_some() {
+        if self.context.now < self.next_memory_count {
             return;
         }
-        self.next_memory_count = self.context.now + IDLE_INTERVAL;
+        self.next_memory_count =
+            self.context.now + PAUSE_MIN.max(PAUSE_PER_REPLICA * self.replicas.len() as u32);
 
-        let sizes = self.replicas.values().filter_map(|replica| replica.memory_bytes()).collect();
-        memory.record_groups(sizes, setup.limits.snapshots.saturating_mul(COPIES_PER_SNAPSHOT));
-        self.context.links.own_memory_is_full = memory.is_full();
+        let usage = setup.deduplication.get();
+        memory.keys.record(usage.key_bytes, usage.applied_key_bytes);
+        self.context.links.own_keys_are_full = memory.keys.is_overfull();
+        if memory.has_limit() {
+            let sizes = self.replicas.values().map(|replica| replica.memory_bytes()).collect();
+            memory.record_groups(sizes, setup.limits.snapshots.saturating_mul(COPIES_PER_SNAPSHOT));
+            memory.record_sessions(usage.session_bytes);
+            self.context.links.own_memory_is_full = memory.is_full();
+        }
     }
 
     pub(super) fn stored_replicas(&self) -> Vec<StoredReplica> {

@@ -18,9 +18,6 @@ use crate::state::records::window::wait_max;
 /// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
 pub(super) const WAITING_MAX: u64 = 8192;
 
-/// Maximum bytes that wait for the disk before leaders accept no more commands.
-const QUEUED_BYTES_MAX: u64 = 64 << 20;
-
 /// A local reader that waits until the entries below `end` are applied.
 pub(super) struct WaitingReader {
     end: u64,
@@ -60,11 +57,8 @@ impl GroupReplica {
             let replaced = std::mem::replace(earlier, caller);
             return context.complete_call(replaced, CallOutcome::Lost);
         }
-        if let Some(refusal) = refusal {
+        if let Some(refusal) = refusal.or_else(|| self.memory_refusal(context, proposal)) {
             return context.complete_call(caller, self.unless_retry(refusal, proposal));
-        }
-        if !self.machine.has_key_bytes_for(proposal, context.setup.limits.key_bytes) {
-            return context.complete_call(caller, CallOutcome::TooManyKeyBytes);
         }
 
         let kind = EntryKind::Command { frees_space };
@@ -126,7 +120,7 @@ impl GroupReplica {
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
         if self.gives_way(context) {
             Some(CallOutcome::NotLeader(None))
-        } else if unapplied >= WAITING_MAX || log.queued_bytes() >= QUEUED_BYTES_MAX {
+        } else if unapplied >= WAITING_MAX || log.queued_bytes() >= context.setup.queued_bytes_max {
             Some(CallOutcome::Busy)
         } else if frees_space {
             None

@@ -1,4 +1,4 @@
-//! Admission of commands on leaders and followers while disks are full.
+//! Admission of commands on leaders and followers while disks or the memory are full.
 //!
 //! The ways out of a full disk are entries: commands that free space, changes of the members, and the removal of the group. They cannot be
 //! committed behind a command that the followers refuse. So a leader accepts other commands only while it and, as far as it knows, a
@@ -11,10 +11,12 @@ use quorate_core::quorum::Quorum;
 
 use super::GroupReplica;
 use super::heartbeats::Follower;
+use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
-use crate::fleet::model::entry::{LogId, ReplicaId};
+use crate::fleet::model::entry::{GroupProposal, LogId, ReplicaId};
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::runtime::context::{DriverContext, Setup};
+use crate::fleet::runtime::links::NodeHealth;
 use crate::fleet::runtime::reclaim::StoredReplica;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::quorums::lacks_space;
@@ -25,29 +27,50 @@ const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
 impl GroupReplica {
     /// Why a leader has no space for a command that frees none.
     pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
-        if self.quorum_lacks_space(context) || self.voter_lacks_memory(context) {
+        if self.quorum_lacks_space(context) {
             Some(CallOutcome::NoSpace)
         } else {
             (!self.has_space(context)).then(|| self.transfer_for_space(context))
         }
     }
 
-    /// See [`Memory::admits`](crate::storage::memory::Memory::admits).
-    fn voter_lacks_memory(&self, context: &DriverContext) -> bool {
+    /// Why the memory of a voter has no room for a proposal. See [`memory`](crate::storage::memory).
+    pub(super) fn memory_refusal(&self, context: &DriverContext, proposal: &[u8]) -> Option<CallOutcome> {
+        let links = &context.links;
+        let is_full = links.own_memory_is_full || self.has_voter_with(context, |it| it.lacks_memory);
+        if !is_full && !GroupProposal::may_use_extras(proposal) {
+            return None;
+        }
+        let command = GroupProposal::decode(proposal).ok()?.command;
+        if is_full && self.machine.application().grows_memory(&command) {
+            return Some(CallOutcome::NoSpace);
+        }
+
+        command.keyed()?;
+        let may_grow = !links.own_keys_are_full && !self.has_voter_with(context, |it| it.are_keys_full);
+        let node_bytes_max = context.inner.space.memory.keys.bytes_max();
+        match self.machine.check_key_room(&command, node_bytes_max, may_grow) {
+            Ok(()) => None,
+            Err(NotAccepted::KeysFull { retry_after }) => Some(CallOutcome::KeysFull { retry_after }),
+            Err(_) => Some(CallOutcome::TooManyKeyBytes),
+        }
+    }
+
+    /// Whether the node of another voter has reported something.
+    fn has_voter_with(&self, context: &DriverContext, has: fn(NodeHealth) -> bool) -> bool {
         let membership = &self.core.effective_membership().membership;
-        let mut full = self
-            .leading
-            .peers
-            .iter()
-            .map(|peer| &peer.replica_id)
-            .filter(|id| context.links.health(id.node).lacks_memory);
-        context.links.own_memory_is_full || full.any(|id| membership.is_voter(id))
+        let mut replicas = self.leading.peers.iter().map(|peer| &peer.replica_id);
+        replicas.any(|id| has(context.links.health(id.node)) && membership.is_voter(id))
     }
 
     /// The size that the state reports. Until it is loaded, that of its snapshot.
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         let bytes = self.machine.application().memory_bytes()?;
-        Some(if self.is_loading() { bytes.max(self.snapshot_file_bytes) } else { bytes })
+        Some(if self.is_loading() && self.machine.on_disk().is_none() {
+            bytes.max(self.snapshot_file_bytes)
+        } else {
+            bytes
+        })
     }
 
     /// `None` while the state cannot be measured.

@@ -133,8 +133,12 @@ impl<'a> Change<'a> {
     ) -> Result<CallOutcome, StateError> {
         let command = &proposal.command;
         // The entries of timers need no session: they do only what is due, so a second copy does no harm.
-        if let Some(now) = command.key_expiry() {
-            header.extras.get_or_insert_default().keys.take_if(|keys| keys.drop_expired(now));
+        if let Some((now, retention)) = command.key_expiry() {
+            let keys = &mut header.extras.get_or_insert_default().keys;
+            if let (Some(keys), Some(retention)) = (keys.as_mut(), retention) {
+                keys.set_retention(retention);
+            }
+            keys.take_if(|keys| keys.drop_expired(now));
             return Ok(CallOutcome::Response(Bytes::new()));
         }
         if command.is_wake() {

@@ -5,15 +5,18 @@ use std::sync::MutexGuard;
 use futures_util::future::BoxFuture;
 
 use super::ReplicaState;
+use crate::api::error::NotAccepted;
 use crate::fleet::model::entry::GroupProposal;
 use crate::fleet::model::timer::{GroupTimer, TimerKind};
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::store::deduplication::{NodeUsage, UsageShare};
 use crate::node::subscription::FeedProgress;
+use crate::state::application::command::LogCommand;
 use crate::state::application::error::StateError;
 use crate::state::application::feed::FeedError;
 use crate::state::records::client_sessions::reply_to_duplicate;
 use crate::state::records::idempotency::IdempotencyTable;
+use crate::storage::memory::keys::KeyRoom;
 
 #[derive(Default)]
 pub(super) struct PublishedState {
@@ -101,16 +104,18 @@ impl ReplicaState {
         }
     }
 
-    /// Whether the limits of the [group](IdempotencyTable::has_bytes_for) and of its node allow the key of a proposal.
-    pub(crate) fn has_key_bytes_for(&self, proposal: &[u8], node_limit: u64) -> bool {
-        let keys = self.published().keys.clone();
-        let fits = keys.and_then(|keys| {
-            let command = GroupProposal::decode(proposal).ok()?.command;
-            let (key, now) = (command.keyed()?.0.key, command.stamp()?);
-            let is_node_full = self.published().usage.has_too_many_keys(node_limit);
-            Some(keys.has_bytes_for(&key, now) && !(is_node_full && keys.grows_by(&key, now)))
-        });
-        fits.unwrap_or(true)
+    /// Refuses a new key for which this group has no room in the memory of its node.
+    pub(crate) fn check_key_room(
+        &self,
+        command: &LogCommand,
+        node_bytes_max: u64,
+        may_grow: bool,
+    ) -> Result<(), NotAccepted> {
+        let published = self.published();
+        let keys = published.keys.clone().unwrap_or_default();
+        let room = KeyRoom { bytes_max: published.usage.key_bytes_max(node_bytes_max), may_grow };
+        drop(published);
+        room.check(&keys, command, &*self.application)
     }
 
     /// Notes the size of the header and its extras in a snapshot that was stored.

@@ -137,7 +137,7 @@ impl ReplicaRows {
         }
         let HeadRow { applied, members_at, members, is_sealed, extras, counts, large_responses, .. } = head;
         let mut clients = extras.as_ref().and_then(|extras| Some(extras.clients.as_ref()?.part([])));
-        let keys = KeyRows::read(&KeyRows::split_off(&mut stored))?;
+        let keys = KeyRows::read(KeyRows::split_off(&mut stored))?;
         let mut rows = Self { keys, ..Self::default() };
         let mut nodes = BTreeMap::<u64, NodeSession>::new();
         for (key, value) in &stored {
@@ -271,7 +271,7 @@ fn counts_of(header: &ReplicaHeader) -> [usize; 3] {
     [
         header.sessions.nodes().count(),
         clients_of(header).map_or(0, Sessions::len),
-        keys.map_or(0, |keys| keys.size().0),
+        keys.map_or(0, |keys| keys.usage().keys as usize),
     ]
 }
 

@@ -5,9 +5,10 @@ use std::io::{self, BufReader, Read};
 use crate::state::application::command::{ApplyReply, LogCommand, SessionReply};
 use crate::state::application::erased::{ApplyPoint, UntypedStateMachine, WriteSnapshot};
 use crate::state::application::error::StateError;
+use crate::state::records::header::read_header;
 use crate::state::records::idempotency::IdempotencyTable;
 use crate::state::records::raft_types::{LogId, NodeTypes};
-use crate::state::replicated::ReplicatedState;
+use crate::state::replicated::{ReplicatedState, check_announced};
 
 /// Takes the place of the application. Commands have no effect on it, and snapshots hold nothing of it.
 pub struct LogOnly {
@@ -16,11 +17,9 @@ pub struct LogOnly {
 }
 
 impl LogOnly {
-    /// Notes only whether the cluster uses idempotency keys.
+    /// Notes only whether the cluster uses idempotency keys, and their retention.
     pub(super) fn pass_over(command: &LogCommand, keys: &mut IdempotencyTable) -> ApplyReply {
-        if command.keyed().is_some() {
-            *keys = IdempotencyTable::log_only(true);
-        }
+        keys.pass_over(command);
         ApplyReply::EMPTY
     }
 
@@ -30,8 +29,8 @@ impl LogOnly {
         expected: Option<LogId<C>>,
         input: &mut dyn Read,
     ) -> io::Result<()> {
-        let (mut position, _) = state.read_header(expected, &mut BufReader::new(input))?;
-        position.extras.keys = IdempotencyTable::log_only(position.extras.keys.is_used());
+        let position = read_header(&mut BufReader::new(input))?;
+        check_announced(&position, expected)?;
 
         state.restart_feeds_after(position.applied.as_ref());
         state.move_to(position);
@@ -54,6 +53,14 @@ impl UntypedStateMachine for LogOnly {
 
     fn frees_space(&self, _command: &LogCommand) -> bool {
         false
+    }
+
+    fn grows_memory(&self, command: &LogCommand) -> bool {
+        command.application_payload().is_some()
+    }
+
+    fn memory_bytes(&self) -> Option<u64> {
+        Some(0)
     }
 
     fn apply(

@@ -1,5 +1,6 @@
 //! Collects the snapshots of many groups that are written at the same time, in one spool.
 
+use quorate_host::memory::MemoryShare;
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::mem;
@@ -28,7 +29,7 @@ impl Interleaved {
     pub(super) fn append(&mut self, id: GroupId, bytes: &[u8]) -> io::Result<()> {
         self.buffers.entry(id).or_default().extend_from_slice(bytes);
         self.buffered_bytes += bytes.len();
-        if self.buffered_bytes >= BUFFERED_BYTES_MAX {
+        if self.buffered_bytes >= MemoryShare::one_in(16).bytes(BUFFERED_BYTES_MAX) {
             self.spill()?;
         }
         Ok(())
