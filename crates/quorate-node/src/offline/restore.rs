@@ -21,7 +21,7 @@ use crate::state::application::erased::{ApplicationState, UntypedStateMachine as
 use crate::state::application::state_machine::StateMachine;
 use crate::state::application::store::{StoreOpener, UntypedStoreOpener, read_all};
 use crate::state::checks::command_types::ProgramCommands;
-use crate::state::records::header::{read_header, read_whole_header};
+use crate::state::records::header::read_whole_header;
 use crate::state::records::raft_types::{
     AppliedPosition, GAP_MIN, KnownMembers, LogId, NodeConfig, StoredMembership,
 };
@@ -167,7 +167,7 @@ pub fn read_backup_with<T>(
     let file = file.as_ref();
     let (content, _, info) = open(file)?;
     let content = &mut BufReader::new(content);
-    let result = read_header::<NodeConfig>(content).and_then(|_| read(content));
+    let result = read_whole_header::<NodeConfig>(content).and_then(|_| read(content));
     let damaged = |error: io::Error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() };
     Ok((result.map_err(damaged)?, info))
 }

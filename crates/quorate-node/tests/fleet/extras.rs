@@ -199,10 +199,10 @@ async fn keys_do_not_count_for_the_quota() {
     limits.group_bytes = 2000;
     let [one] = fleets_with(&place, limits, |node| node).await;
     let group = one.create(1, Placement::voters([1])).await.unwrap();
-    for number in 0..40 {
+    for number in 0..80 {
         group.propose_with_key(key(&format!("{number:0200}")), "a".to_owned()).await.unwrap();
     }
-    assert!(group.status().await.unwrap().snapshot_bytes > 1000);
+    assert!(group.status().await.unwrap().snapshot_bytes > 2000);
 }
 
 #[tokio::test(crate = "world")]

@@ -102,18 +102,16 @@ impl<C: NodeTypes> FrozenState<C> {
     }
 }
 
-/// Reads the position in the header of a snapshot, without the records of idempotency keys. Leaves `input` at the application's part.
+/// Reads the position in the header of a snapshot, without the records of idempotency keys. Reads nothing after the header, because a
+/// log-only member stores no more than that.
 pub(crate) fn read_header<C: NodeTypes>(input: &mut dyn Read) -> io::Result<AppliedPosition<C>> {
     let (format, header) = read_encoded_header(input)?;
     let (mut position, _) = split_header::<C>(format, &header)?;
-    if format == SNAPSHOT_FORMAT {
-        position.extras.keys.skip_records(input)?;
-    }
     position.extras.keys = position.extras.keys.without_records();
     Ok(position)
 }
 
-/// As [`read_header`], but also reads these records, and the sessions.
+/// As [`read_header`], but also reads these records, and the sessions. Leaves `input` at the application's part.
 pub(crate) fn read_whole_header<C: NodeTypes>(
     input: &mut dyn Read,
 ) -> io::Result<(AppliedPosition<C>, Sessions<SessionReply>)> {

@@ -60,11 +60,6 @@ impl IdempotencyTable {
         })
     }
 
-    /// As [`read_records`](Self::read_records), but drops the records.
-    pub(crate) fn skip_records(&self, input: &mut dyn Read) -> io::Result<()> {
-        if self.is_used() { read_frames(input, |_| Ok(())) } else { Ok(()) }
-    }
-
     /// Adds the changes that turn the rows of `stored`, an earlier copy of this table, into its own.
     pub(crate) fn write_rows(&self, stored: &Self, changes: &mut RaftMetadataChanges) -> Result<(), String> {
         if self.is_same_copy(stored) {

@@ -250,9 +250,13 @@ fn check_golden(folder: &str, mut position: AppliedPosition, terms: Option<KeyTe
     assert_eq!(read_whole_header(&mut golden["snapshot"].as_slice()).unwrap().0, position);
     assert_eq!(MetadataRows::read(decode(&golden["rows"]).unwrap(), Uid(1)).unwrap().position, position);
 
-    let mut snapshot = golden["snapshot"].as_slice();
-    assert_eq!(read_header::<NodeConfig>(&mut snapshot).unwrap().extras.keys.usage().keys, 0);
-    assert!(snapshot.is_empty(), "the records are skipped");
+    // A log-only member stores only this part of a snapshot.
+    let snapshot = &golden["snapshot"];
+    let header = &snapshot[..8 + u32::from_le_bytes(snapshot[4..8].try_into().unwrap()) as usize];
+    assert_eq!(
+        read_header::<NodeConfig>(&mut &*header).unwrap().extras.keys,
+        position.extras.keys.without_records()
+    );
     position
 }
 
