@@ -125,7 +125,9 @@ spec:
             httpGet: {path: /healthz, port: clients, scheme: HTTPS}
           readinessProbe:
             httpGet: {path: /readyz, port: clients, scheme: HTTPS}
-            periodSeconds: 5
+            # A node that is being removed closes its port after seven seconds. It must have left the Service by then.
+            periodSeconds: 1
+            failureThreshold: 4
           resources:
             requests: {cpu: 500m, memory: 512Mi}
             # The node sizes its buffers by the limit. Without one, they would follow the memory of the whole machine.

@@ -14,6 +14,7 @@ pub(crate) mod local_member;
 pub(crate) mod messages;
 pub(crate) mod peers;
 pub(crate) mod readers;
+pub(crate) mod removal_notice;
 pub(crate) mod roster;
 pub(crate) mod seeds;
 pub(crate) mod type_exchange;

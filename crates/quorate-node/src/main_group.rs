@@ -335,6 +335,7 @@ impl MainGroup {
         self.spawn(|group| async move { type_exchange::keep_exchanged(&group.local, &group.peers).await });
         self.spawn(|group| async move { type_exchange::keep_stored(&group.local).await });
         self.spawn(|group| async move { group.time.keep_stored().await });
+        self.spawn(|group| async move { group.local.removal_notice().keep_expiring().await });
 
         // Idempotency keys need the time, also if the state does not.
         if self.local.state().backing.holds_state() {

@@ -593,7 +593,8 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// Removes a voter or a learner permanently: its id can never be reused. Works on any node; the leader decides. A
-    /// leader can remove itself: it transfers leadership first. Idempotent.
+    /// leader can remove itself: it transfers leadership first. A node [with clients](Self::delay_removal_while) takes up to eight seconds
+    /// longer. Idempotent.
     ///
     /// In a [fleet](crate::fleet), the node's replicas first move to other members, and this waits for as long as the moves make progress.
     /// Replicas do not move back if the removal then fails.
@@ -917,6 +918,15 @@ impl<S: StateMachine> Node<S> {
         self.inner.transfer.prepare_stop().await;
     }
 
+    /// Lets the clients of your own server move to other members before this node is removed or replaced. A service does this by itself.
+    ///
+    /// If `has_clients` returns true when the leader is about to remove this node, the node stops being [ready](Self::ready), declines
+    /// leadership, and goes on serving. The removal waits until `has_clients` returns false, for at most eight seconds, or four fifths of the
+    /// request timeout. If the removal is abandoned, the node is ready again three seconds later. `has_clients` must not block.
+    pub fn delay_removal_while(&self, has_clients: impl Fn() -> bool + Send + Sync + 'static) {
+        self.inner.local.removal_notice().add_client_check(Arc::new(has_clients));
+    }
+
     /// Stops the node at once, as a crash would, without transferring leadership. Returns when its files and its port
     /// are released. Idempotent.
     pub async fn abort(&self) {
@@ -943,6 +953,11 @@ impl<S: StateMachine> Node<S> {
             down: self.down.clone(),
             timeout: self.timeout,
         }
+    }
+
+    /// While the clients of this node [delay its removal](Self::delay_removal_while): the time at which the delay ends.
+    pub fn removal_deadline(&self) -> watch::Receiver<Option<tokio::time::Instant>> {
+        self.inner.local.removal_notice().watch_deadline()
     }
 
     /// The replicated metadata as applied on this node: a few bytes that all members hold beside the state, also in snapshots and

@@ -144,8 +144,26 @@ impl Server {
                 self.closing.subscribe(),
             );
             self.show_limits(&app);
+            self.delay_removals(&app);
             (guard, routes::router(app))
         });
+    }
+
+    /// Makes each removal of the node a planned stop.
+    fn delay_removals(&self, app: &App) {
+        let stop = self.planned_stop();
+        app.node.delay_removal_while(move || !stop.is_quiet());
+
+        let stop = self.planned_stop();
+        let deadlines = app.node.removal_deadline();
+        let closed = app.closed();
+        drop(TokioRuntime::spawn(async move {
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = stop.follow_removals(deadlines) => {}
+            }
+        }));
     }
 
     fn show_limits(&self, app: &App) {

@@ -9,5 +9,6 @@ mod http;
 mod leases;
 mod locks;
 mod operators;
+mod planned_stops;
 mod simulated;
 mod verify_groups;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_host::Host;
 use quorate_node::membership::MemberKind;
 use quorate_node::testing::{Process, SimulatedMachine, World};
@@ -13,10 +14,14 @@ use quorate_server::client::Client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 
+/// Runs a command line, and returns its exit code and what it has printed.
+type Program = fn(String) -> BoxFuture<'static, (u8, String)>;
+
 /// Node N runs on the machine 127.0.1.N, with its data in `/data`.
 pub(crate) struct Cluster {
     /// The last process of each node, and its flags.
     nodes: RefCell<BTreeMap<u8, (Process, String)>>,
+    program: Program,
     pub(crate) client: Client,
     pub(crate) world: World,
 }
@@ -28,7 +33,11 @@ impl Cluster {
     }
 
     pub(crate) fn in_world(world: World, flags: &[&str]) -> Self {
-        let cluster = Self { nodes: RefCell::default(), client: client(), world };
+        Self::of_program(world, |line| Box::pin(quorate(&line)), flags)
+    }
+
+    pub(crate) fn of_program(world: World, program: Program, flags: &[&str]) -> Self {
+        let cluster = Self { nodes: RefCell::default(), program, client: client(), world };
         for (id, flags) in (1..).zip(flags) {
             cluster.serve(id, &format!("{flags} {}", if id == 1 { "" } else { "--join 127.0.1.1:7500" }));
         }
@@ -43,7 +52,7 @@ impl Cluster {
         let addresses = format!("--listen 127.0.1.{id}:7400 --peer-listen 127.0.1.{id}:7500");
         let process = self.machine(id).start();
         self.nodes.borrow_mut().insert(id, (process.clone(), flags.to_owned()));
-        process.run(quorate(&format!("serve {name} --data /data {addresses} {flags}")))
+        process.run((self.program)(format!("serve {name} --data /data {addresses} {flags}")))
     }
 
     pub(crate) fn serve(&self, id: u8, flags: &str) {
@@ -108,20 +117,18 @@ impl Cluster {
     }
 
     fn run(&self, id: u8, line: &str) -> (u8, String) {
-        let ended = self.world.block_on(quorate(&format!("{line} -s 127.0.1.{id}:7400")));
+        let ended = self.world.block_on(self.command(id, line));
         println!("{:?}, node {id}: {line}: {}", self.world.elapsed(), ended.1);
         ended
     }
 
+    pub(crate) fn command(&self, id: u8, line: &str) -> BoxFuture<'static, (u8, String)> {
+        (self.program)(format!("{line} -s 127.0.1.{id}:7400"))
+    }
+
     /// The status code and the whole response of a node to a `GET`. `headers` are complete lines.
     pub(crate) fn fetch(&self, id: u8, path: &str, headers: &str) -> (u16, String) {
-        let (address, mut text) = (format!("127.0.1.{id}:7400"), String::new());
-        let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{headers}\r\n");
-        self.world.block_on(async {
-            let mut stream = Host::default().connector().connect(address).await.unwrap().stream;
-            stream.write_all(request.as_bytes()).await.unwrap();
-            stream.read_to_string(&mut text).await.unwrap();
-        });
+        let text = self.world.block_on(exchange(id, &format!("GET {path}"), headers, "")).unwrap();
         (text[9..12].parse().unwrap(), text)
     }
 
@@ -146,6 +153,28 @@ impl Cluster {
     pub(crate) fn pass(&self, time: Duration) {
         self.world.block_on(World::pass(time));
     }
+}
+
+/// Sends one request, such as `GET /`, and returns the whole response or the error. `None` if the node refuses the connection.
+///
+/// A body follows its head after a pause, so that a node which stops has requests in progress.
+pub(crate) async fn exchange(id: u8, request: &str, headers: &str, body: &str) -> Option<String> {
+    let address = format!("127.0.1.{id}:7400");
+    let length = body.len();
+    let request =
+        format!("{request} HTTP/1.0\r\nhost: {address}\r\ncontent-length: {length}\r\n{headers}\r\n");
+    let mut stream = Host::default().connector().connect(address).await.ok()?.stream;
+
+    let response = async {
+        let mut text = String::new();
+        stream.write_all(request.as_bytes()).await?;
+        if !body.is_empty() {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            stream.write_all(body.as_bytes()).await?;
+        }
+        stream.read_to_string(&mut text).await.map(|_| text)
+    };
+    Some(response.await.unwrap_or_else(|error| error.to_string()))
 }
 
 /// A client of the first three nodes.

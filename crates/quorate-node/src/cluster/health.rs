@@ -42,6 +42,8 @@ pub(crate) enum HealthCondition {
     SlowVotes,
     /// It has stood aside as the leader, and still reaches too few voters with disk space.
     CutOffFromSpace,
+    /// It is about to be removed, and waits for its clients to leave. Unlike a member that is stopping, it still counts as a voter.
+    Leaving,
     /// A reason of a later version.
     #[serde(other)]
     Other,
@@ -76,6 +78,7 @@ impl HealthConditions {
     pub(crate) fn grade(&self) -> HealthGrade {
         let grade = |condition: &HealthCondition| match condition {
             HealthCondition::Stopping
+            | HealthCondition::Leaving
             | HealthCondition::LogHangs
             | HealthCondition::StateHangs
             | HealthCondition::StateHalted
@@ -96,6 +99,11 @@ impl HealthConditions {
             }
         };
         self.0.iter().map(grade).min().unwrap_or(HealthGrade::Healthy)
+    }
+
+    /// Whether the member is about to stop, or to be removed. It then declines leadership.
+    pub(crate) fn is_departing(&self) -> bool {
+        self.has(HealthCondition::Stopping) || self.has(HealthCondition::Leaving)
     }
 
     /// Whether the member acknowledges entries.
@@ -122,6 +130,7 @@ impl fmt::Display for HealthConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |condition: &HealthCondition| match condition {
             HealthCondition::Stopping => "it is stopping",
+            HealthCondition::Leaving => "it is being removed",
             HealthCondition::LogHangs => "the disk of its log hangs",
             HealthCondition::StateHangs => "the disk of its state or snapshots hangs",
             HealthCondition::Repairing => "it is fetching its data again",

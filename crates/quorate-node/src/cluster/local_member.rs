@@ -14,6 +14,7 @@ use crate::api::error::StopReason;
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::cluster::down_members::DownMembers;
 use crate::cluster::fleet_hooks::{FleetRole, Placements};
+use crate::cluster::removal_notice::RemovalNotice;
 use crate::lifecycle::Lifecycle;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
@@ -30,6 +31,7 @@ pub(crate) struct LocalMember {
     timeouts: Timeouts,
     lifecycle: Lifecycle,
     fleet: FleetRole,
+    removal_notice: RemovalNotice,
     /// When the wait for the command types of the other members ends. The first waiter sets it.
     pub(super) type_check_deadline: OnceLock<Instant>,
     /// Why the last command was rejected for its names. A repetition is not logged.
@@ -55,6 +57,7 @@ impl LocalMember {
             timeouts,
             lifecycle,
             fleet,
+            removal_notice: RemovalNotice::default(),
             type_check_deadline: OnceLock::new(),
             last_refusal: Mutex::default(),
             down: DownMembers::default(),
@@ -92,6 +95,10 @@ impl LocalMember {
 
     pub(crate) fn fleet(&self) -> &FleetRole {
         &self.fleet
+    }
+
+    pub(crate) fn removal_notice(&self) -> &RemovalNotice {
+        &self.removal_notice
     }
 
     /// The groups of this node's fleet, if it belongs to one.

@@ -120,6 +120,7 @@ impl Eligibility {
             (HealthCondition::DiskFull, self.space.is_full()),
             (HealthCondition::Diverged, !self.local.state().divergences.serves(MAIN)),
             (HealthCondition::ReplayMismatch, differs_from_past),
+            (HealthCondition::Leaving, self.local.removal_notice().is_pending()),
         ];
         for (condition, _) in derived.into_iter().filter(|(_, is_present)| *is_present) {
             conditions.set(condition, true);

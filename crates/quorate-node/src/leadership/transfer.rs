@@ -61,7 +61,7 @@ impl LeadershipTransfer {
         loop {
             sleep(interval).await;
             let own = self.eligibility.own();
-            if own != logged && !own.has(HealthCondition::Stopping) {
+            if own != logged && !own.is_departing() {
                 log(&own);
                 logged = own.clone();
             }
@@ -73,10 +73,9 @@ impl LeadershipTransfer {
             if self.leadership.watch().borrow().is_none() {
                 next += interval;
             }
-            // The library decides for a log-only leader, and a node that stops transfers in `prepare_stop`.
-            if own.grade() == HealthGrade::Healthy
-                || own.has(HealthCondition::LogOnly)
-                || own.has(HealthCondition::Stopping)
+            // The library decides for a log-only leader, a node that stops transfers in `prepare_stop`, and one that is being
+            // removed in `transfer_to_one_of`.
+            if own.grade() == HealthGrade::Healthy || own.has(HealthCondition::LogOnly) || own.is_departing()
             {
                 (next, backoff) = (Instant::now(), BACKOFF);
             } else if Instant::now() >= next || !slow.is_disjoint(&self.eligibility.reporters(is_quick)) {

@@ -124,7 +124,7 @@ impl MembershipChanger {
 
 impl MembershipView {
     /// The members that a step removes.
-    fn leaving(&self, step: Option<&MembershipStep>) -> BTreeSet<NodeId> {
+    pub(super) fn leaving(&self, step: Option<&MembershipStep>) -> BTreeSet<NodeId> {
         match step {
             Some(MembershipStep::RemoveLearner { id }) => [*id].into(),
             Some(MembershipStep::Voters(rule)) => &self.voters() - &rule.voters(),

@@ -1,8 +1,8 @@
 //! The leader's side of membership changes, one at a time.
 //!
 //! The leader confirms its leadership with a read index, [plans](super::plan) the change, and [drains](super::drain) the members that
-//! leave. If it leaves itself, it tries to transfer leadership, and redirects the caller if that succeeds. Otherwise it passes the step to
-//! the library, which changes voters by joint consensus.
+//! leave. If it leaves itself, it tries to transfer leadership, and redirects the caller if that succeeds. Otherwise it gives the members
+//! that leave [notice](crate::cluster::removal_notice), and passes the step to the library, which changes voters by joint consensus.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -78,6 +78,12 @@ impl MembershipChanger {
             timeout_at(deadline, self.check_successor(&step, &BTreeSet::new())).await.map_err(is_late)?
         {
             return Ok(Err(refusal));
+        }
+        // Last, so that a change that is refused above sends no client away. The caller repeats its request until the clients have
+        // left. To wait here would block all other changes, and a forwarded request has only two election timeouts.
+        let is_late = |_| self.leadership.redirect("it waits for the members that leave");
+        if let Some(id) = timeout_at(deadline, self.give_notice(&view, &step)).await.map_err(is_late)? {
+            return Err(self.leadership.redirect(format!("node {id} waits for its clients to leave")));
         }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, MembershipStep::Settings(_));
@@ -160,6 +166,31 @@ impl MembershipChanger {
         let MembershipStep::Voters(rule) = step else { return false };
         let staying = rule.voters();
         !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(&staying).await
+    }
+
+    /// Tells the members that a step removes. Returns one that waits for its clients to leave.
+    ///
+    /// A member that does not respond, or is too old to know the call, does not delay its removal.
+    async fn give_notice(&self, view: &MembershipView, step: &MembershipStep) -> Option<NodeId> {
+        // Not `view.live`: a leader that has just taken over from the leaving member may not have heard from it yet.
+        let silent = self.leadership.silent(&self.local.metrics());
+        let within = self.local.timeouts().election_min.min(self.local.timeouts().request / 4);
+
+        let notices = (&view.leaving(Some(step)) - &silent).into_iter().map(async |id| {
+            if id == self.local.id() {
+                return (!self.prepare_own_removal()).then_some(id);
+            }
+            let agrees = self.peers.ask::<calls::PrepareRemoval>((id, view.nodes.get(&id)?), (), within);
+            matches!(timeout(within, agrees).await, Ok(Ok(false))).then_some(id)
+        });
+        join_all(notices).await.into_iter().flatten().next()
+    }
+
+    /// Takes the leader's notice. Returns whether this node agrees to be removed now.
+    pub(crate) fn prepare_own_removal(&self) -> bool {
+        // With a disk that hangs, the node would wait for requests that it cannot finish.
+        let disk_hangs = !self.eligibility.probes().hanging().is_empty();
+        disk_hangs || self.local.removal_notice().receive(self.local.timeouts())
     }
 
     /// Refuses a step that removes this leader if the next voters could not elect another one that can serve.

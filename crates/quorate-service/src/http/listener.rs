@@ -16,7 +16,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use quorate_host::{Duplex, Listener};
+use quorate_host::{Duplex, Host, Listener};
 use quorate_node::tls::ServerTls;
 use tokio::io::{
     AsyncBufRead as _, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
@@ -32,7 +32,7 @@ use super::error::ApiError;
 use super::head::{HeadSize, raw_error};
 use super::memory::Memory;
 use super::pace::ClientPace;
-use super::{Routes, closed};
+use super::{PlannedStop, Routes, closed};
 use crate::api::CONNECTION_IDLE_MAX;
 use crate::descriptors::Connections;
 
@@ -139,7 +139,17 @@ pub(super) async fn serve(
             () = &mut closed => break,
             accepted = accepted => accepted,
             // Last, because the system resets each connection that is still in its queue.
-            () = &mut port_closed => break,
+            () = &mut port_closed => {
+                let address = port.address;
+                drop(port);
+                port = tokio::select! {
+                    biased;
+                    () = &mut closed => return finish(connections).await,
+                    port = reopen(address, &routes.stop) => port,
+                };
+                port_closed.set(routes.stop.port_closed());
+                continue;
+            }
         };
         while connections.try_join_next().is_some() {}
         match accepted {
@@ -177,7 +187,27 @@ pub(super) async fn serve(
         }
     }
     drop(port);
+    finish(connections).await;
+}
+
+async fn finish(mut connections: JoinSet<()>) {
     while connections.join_next().await.is_some() {}
+}
+
+/// Listens again, once the removal for which the port was closed is abandoned.
+async fn reopen(address: SocketAddr, stop: &PlannedStop) -> Listener {
+    let mut is_failing = false;
+    loop {
+        stop.port_open().await;
+        match Host::default().listen_for_clients(&address.to_string()).await {
+            Ok(port) => return port,
+            Err(error) if !std::mem::replace(&mut is_failing, true) => {
+                tracing::error!(%address, %error, "cannot listen for clients again; free the port, the node keeps trying");
+            }
+            Err(_) => {}
+        }
+        sleep(ACCEPT_PAUSE).await;
+    }
 }
 
 /// Completes the TLS handshake, if the server uses TLS. A client without TLS gets an error that says so.

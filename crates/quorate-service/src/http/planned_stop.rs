@@ -3,16 +3,18 @@
 //! A server that closed at once would cut off the requests that are on their way to it, and their clients could not tell whether a write
 //! was applied. So the node first fails its readiness check, transfers leadership, and ends each connection with a response. It stops
 //! when no request has come for a moment. A node without clients does not wait at all.
+//!
+//! The same happens before the node is removed. But a removal may be abandoned, and the server then takes clients again.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::select;
+use quorate::watch::Receiver;
 use tokio::sync::watch::Sender;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::closed;
 use crate::application::Hosted;
 
 /// The time without a request after which the clients count as gone.
@@ -23,12 +25,14 @@ const OPEN_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct PlannedStop {
-    has_begun: AtomicBool,
+    /// The number of reasons to stop. A signal and a removal may overlap, and only the removal can end.
+    reasons: AtomicUsize,
     created: Instant,
     /// When the clients count as gone, in milliseconds since `created`.
     quiet_at_ms: AtomicU64,
     requests_in_progress: AtomicUsize,
-    is_port_closed: Sender<bool>,
+    /// The number of those reasons that keep the port closed.
+    port_closures: Sender<usize>,
 }
 
 /// Delays the stop until it is dropped, and for [`QUIET`] afterwards.
@@ -37,17 +41,17 @@ pub(super) struct ClientRequest<'a>(&'a PlannedStop);
 impl PlannedStop {
     pub(super) fn new() -> Self {
         Self {
-            has_begun: AtomicBool::new(false),
+            reasons: AtomicUsize::new(0),
             created: Instant::now(),
             quiet_at_ms: AtomicU64::new(0),
             requests_in_progress: AtomicUsize::new(0),
-            is_port_closed: Sender::new(false),
+            port_closures: Sender::new(0),
         }
     }
 
     /// Returns when the clients are gone, or have had their time. The node must serve until then.
     pub(crate) async fn run(&self, hosted: &dyn Hosted) {
-        self.has_begun.store(true, Ordering::Relaxed);
+        self.reasons.fetch_add(1, Ordering::Relaxed);
         let transfer = async {
             tracing::info!("stopping: transferring leadership, and serving until the clients have left");
             match hosted.fleet() {
@@ -60,10 +64,30 @@ impl PlannedStop {
         select(pin!(self.until_clients_leave()), pin!(transfer)).await;
     }
 
+    /// Sends the clients away during each attempt to remove the node, by the time at which the node stops waiting for them. Ends with the node.
+    pub(super) async fn follow_removals(&self, mut deadlines: Receiver<Option<Instant>>) {
+        loop {
+            let Ok(Some(deadline)) = deadlines.wait_for(Option::is_some).await.map(|it| *it) else { return };
+            let mut abandoned = pin!(async { drop(deadlines.wait_for(|it| *it != Some(deadline)).await) });
+            self.reasons.fetch_add(1, Ordering::Relaxed);
+
+            tokio::select! {
+                biased;
+                () = &mut abandoned => {}
+                () = sleep_until(deadline.checked_sub(QUIET).unwrap_or(deadline)) => {
+                    self.port_closures.send_modify(|closures| *closures += 1);
+                    abandoned.await;
+                    self.port_closures.send_modify(|closures| *closures -= 1);
+                }
+            }
+            self.reasons.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
     async fn until_clients_leave(&self) {
         drop(timeout(OPEN_MAX, self.until_quiet()).await);
         // Some clients come back regardless. Each knows that a refused connection had no effect, and those that are connected get a response.
-        self.is_port_closed.send_replace(true);
+        self.port_closures.send_modify(|closures| *closures += 1);
         drop(timeout(QUIET, self.until_quiet()).await);
     }
 
@@ -73,7 +97,7 @@ impl PlannedStop {
         }
     }
 
-    fn is_quiet(&self) -> bool {
+    pub(super) fn is_quiet(&self) -> bool {
         self.requests_in_progress.load(Ordering::Acquire) == 0
             && self.created.elapsed() >= Duration::from_millis(self.quiet_at_ms.load(Ordering::Relaxed))
     }
@@ -84,12 +108,17 @@ impl PlannedStop {
     }
 
     pub(super) fn has_begun(&self) -> bool {
-        self.has_begun.load(Ordering::Relaxed)
+        self.reasons.load(Ordering::Relaxed) > 0
     }
 
     /// Completes when the server must accept no further connections.
-    pub(super) fn port_closed(&self) -> impl Future<Output = ()> + use<> {
-        closed(self.is_port_closed.subscribe())
+    pub(super) async fn port_closed(&self) {
+        drop(self.port_closures.subscribe().wait_for(|closures| *closures > 0).await);
+    }
+
+    /// Completes when the server may accept connections.
+    pub(super) async fn port_open(&self) {
+        drop(self.port_closures.subscribe().wait_for(|closures| *closures == 0).await);
     }
 }
 

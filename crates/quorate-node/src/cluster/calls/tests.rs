@@ -51,6 +51,7 @@ fn topics_keep_their_kind_route_and_access() {
         pin_topic::<Commands>(120, Route::Bulk, TopicAccess::Public),
         pin_topic::<Stopped>(121, Route::Bulk, TopicAccess::Members),
         pin_topic::<LinkedWithSpace>(122, Route::Control, TopicAccess::Members),
+        pin_topic::<PrepareRemoval>(123, Route::Control, TopicAccess::Members),
     ];
 
     let known: Vec<u32> = (0..1000).filter(|kind| Topic::of_kind(*kind).is_some()).collect();

@@ -176,3 +176,9 @@ impl Serve<calls::Stopped> for TopicServer {
         Ok(())
     }
 }
+
+impl Serve<calls::PrepareRemoval> for TopicServer {
+    async fn serve(&self, (): ()) -> Result<bool, CallRefusal> {
+        Ok(self.group.members.prepare_own_removal())
+    }
+}
