@@ -23,6 +23,7 @@ pub(crate) mod lossless;
 pub(crate) mod memory;
 mod metrics;
 mod nested;
+mod node_routes;
 mod pace;
 mod page;
 mod planned_stop;
@@ -56,6 +57,7 @@ use self::authorize::Authorizer;
 use self::error::ApiError;
 use self::listener::ConnectionLimits;
 use self::memory::Memory;
+use self::node_routes::NodeRoutes;
 pub(crate) use self::planned_stop::PlannedStop;
 use self::websites::OriginGuard;
 use crate::application::{Hosted, Profile};
@@ -72,7 +74,7 @@ pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 /// HTTP server of a node, which runs from the start of the process.
 ///
 /// A node reads its log before it starts, which may take minutes. Until [`open`](Self::open), the server responds that
-/// the process is alive and the node is starting.
+/// the process is alive and the node is starting. In its first ten seconds, the requests of clients wait for the node instead.
 ///
 /// On an address that is not loopback, the server begins [locked](Self::lock).
 #[derive(Debug)]
@@ -93,7 +95,7 @@ pub struct Server {
 #[derive(Debug)]
 struct Routes {
     profile: &'static Profile,
-    node: OnceLock<(OriginGuard, Router)>,
+    node: Arc<NodeRoutes>,
     /// The thread that serves new connections while it has time.
     thread: OnceLock<Arc<ProtocolThread>>,
     connections: OnceLock<(Arc<Semaphore>, usize)>,
@@ -131,7 +133,7 @@ impl Server {
     /// Passes requests to the node from now on. Only the first call has an effect.
     /// The caller runs [`Hosted::work`].
     pub fn host(&self, hosted: Arc<dyn Hosted>) {
-        self.routes.node.get_or_init(|| {
+        self.routes.node.set(|| {
             let guard = OriginGuard::new(without_prefix(&hosted.node().member().client_addr), self.is_local);
             let authorizer = Authorizer::new(hosted.tokens(), self.is_locked.clone());
             let app = App::new(
@@ -192,7 +194,7 @@ impl Server {
 
     /// As [`host`](Self::host), and runs the background work of the application until the server closes.
     pub(crate) fn host_and_work(&self, hosted: Arc<dyn Hosted>) {
-        if self.routes.node.get().is_some() {
+        if self.routes.node.is_set() {
             return;
         }
         self.host(hosted.clone());
@@ -234,6 +236,7 @@ impl Server {
     /// Stops accepting connections, ends streams and tasks, and waits for the requests in progress.
     pub async fn close(self) {
         self.closing.send_replace(true);
+        self.routes.node.end_wait();
         if let Some(serving) = self.serving
             && let Err(error) = serving.await
         {
@@ -244,6 +247,8 @@ impl Server {
 
 impl Routes {
     fn new(profile: &'static Profile) -> Self {
+        let node = Arc::new(NodeRoutes::new());
+        let awaited = node.clone();
         let starting = routes::files(profile)
             .route("/healthz", on(routes::PROBE_METHODS, async || "starting\n"))
             .route(
@@ -251,11 +256,11 @@ impl Routes {
                 on(routes::PROBE_METHODS, async || (StatusCode::SERVICE_UNAVAILABLE, "starting\n")),
             )
             .route("/metrics", get(metrics::render_starting))
-            .fallback(async || ApiError::starting());
+            .fallback(async move |request: Request| awaited.serve_when_started(request).await);
         let full = Router::new().fallback(async || ApiError::full());
         Self {
             profile,
-            node: OnceLock::new(),
+            node,
             thread: OnceLock::new(),
             connections: OnceLock::new(),
             stop: Arc::new(PlannedStop::new()),
@@ -269,7 +274,7 @@ impl Routes {
         let router = Router::new().fallback(async move || ([(header::CONNECTION, "close")], error()));
         Self {
             profile: &Profile::SERVICE,
-            node: OnceLock::new(),
+            node: Arc::new(NodeRoutes::new()),
             thread: OnceLock::new(),
             connections: OnceLock::new(),
             stop: Arc::new(PlannedStop::new()),
@@ -281,13 +286,10 @@ impl Routes {
     /// Returns the router for a request. Health checks work on every connection, so that a process is not killed for
     /// having too many clients.
     fn of<B>(&self, request: &Request<B>, is_served: bool) -> Router {
-        let router = match self.node.get() {
-            _ if !is_served && !["/healthz", "/readyz"].contains(&request.uri().path()) => self.full.clone(),
-            Some((guard, node)) => match guard.check(request.method(), request.headers()) {
-                Ok(()) => node.clone(),
-                Err(error) => Router::new().fallback(async || error),
-            },
-            None => self.starting.clone(),
+        let router = if is_served || ["/healthz", "/readyz"].contains(&request.uri().path()) {
+            self.node.of(request).unwrap_or_else(|| self.starting.clone())
+        } else {
+            self.full.clone()
         };
         if reconnect::is_event_source(request, self.profile) {
             router.layer(from_fn(reconnect::as_event))

@@ -575,7 +575,7 @@ async fn a_server_answers_before_its_node_is_there() {
         status == 200 && metrics.contains("\nquorate_up 0\n") && metrics.ends_with("\nquorate_starting 1\n"),
         "{metrics}"
     );
-    let (status, body) = get("/v1/kv/k").await;
+    let (status, body) = get("/v1/status").await;
     assert!(status == 503 && body.contains("\"starting\"") && body.contains("\"not_accepted\""), "{body}");
     server.close().await;
 }

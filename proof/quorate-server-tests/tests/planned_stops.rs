@@ -7,7 +7,9 @@ use futures_util::future::{BoxFuture, join_all};
 use quorate_node::StateMachine;
 use quorate_node::fleet::Limits;
 use quorate_node::testing::World;
+use quorate_server::access::TokenRole;
 use quorate_service::Service;
+use quorate_service::api::TIMEOUT_HEADER;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +17,7 @@ use crate::simulated::{Cluster, exchange, program};
 
 const PUT: &str = "PUT /v1/kv/a";
 const COMMAND: &str = "POST /v1/groups/1/command";
+const JSON: &str = "content-type: application/json\r\n";
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Busy clients behind a load balancer, which tries the next node after a refused connection.
@@ -59,8 +62,7 @@ impl Load {
             sleep(SECOND).await;
             return None;
         }
-        let Some(response) = exchange(id, self.request, "content-type: application/json\r\n", "1").await
-        else {
+        let Some(response) = exchange(id, self.request, JSON, "1").await else {
             sleep(SECOND / 10).await;
             return None;
         };
@@ -214,4 +216,62 @@ fn a_removal_goes_on_if_the_moves_of_replicas_leave_too_little_time_for_the_clie
     let removal = async { tokio::join!(biased; stall, timed(&cluster, 1, "member remove 3")).1 };
     let took = Load { request: COMMAND, ..UNCHECKED }.during(&cluster, removal);
     assert!(took > 12 * SECOND, "{took:?}");
+}
+
+/// Starts node 3 again, on a disk that hangs for this time. Returns the response to a request that arrives at once, and its delay.
+fn request_during_start(
+    cluster: &Cluster,
+    request: &str,
+    headers: &str,
+    hang: Duration,
+) -> (String, Duration) {
+    cluster.kill(&[3]);
+    cluster.pass(5 * SECOND);
+    cluster.machine(3).set_sync_time("/data", Duration::MAX);
+    cluster.start(&[3]);
+    cluster.pass(SECOND / 10);
+
+    let probes = async {
+        for (path, status) in [("/healthz", 200), ("/readyz", 503), ("/v1/status", 503)] {
+            let response = exchange(3, &format!("GET {path}"), "", "").await.unwrap();
+            assert!(response.contains(&format!(" {status} ")) && response.contains("starting"), "{response}");
+        }
+        sleep(hang).await;
+        cluster.machine(3).set_sync_time("/data", Duration::ZERO);
+    };
+    let request = async {
+        let started = Instant::now();
+        (exchange(3, request, &format!("{JSON}{headers}"), "1").await.unwrap(), started.elapsed())
+    };
+    cluster.world.block_on(async { tokio::join!(biased; probes, request).1 })
+}
+
+#[test]
+fn a_request_waits_for_a_short_start_and_for_the_leader() {
+    for (cluster, request) in [(Cluster::of(&[""; 3]), PUT), (fleet(), COMMAND)] {
+        let (response, _) = request_during_start(&cluster, request, "", 2 * SECOND);
+        assert!(is_ok(&response), "{response}");
+    }
+}
+
+/// The node must ask the leader about such a token, and has had no contact with the leader yet.
+#[test]
+fn a_request_during_a_start_may_have_a_token_that_the_node_has_missed() {
+    let cluster = Cluster::of(&[""; 3]);
+    cluster.kill(&[3]);
+    let secret = cluster.world.block_on(cluster.client.create_token(TokenRole::Admin, "")).unwrap();
+    let headers = format!("authorization: Bearer {}\r\n", secret.reveal());
+    let (response, _) = request_during_start(&cluster, PUT, &headers, SECOND);
+    assert!(is_ok(&response), "{response}");
+}
+
+#[test]
+fn a_request_does_not_wait_for_a_long_start_or_beyond_half_of_its_time_limit() {
+    let cluster = Cluster::of(&[""; 3]);
+    for (headers, hang, seconds) in
+        [("", 12 * SECOND, 9), (&format!("{TIMEOUT_HEADER}: 4000\r\n"), 3 * SECOND, 2)]
+    {
+        let (response, delay) = request_during_start(&cluster, PUT, headers, hang);
+        assert!(response.contains("\"starting\"") && delay.as_secs() == seconds, "{delay:?}: {response}");
+    }
 }

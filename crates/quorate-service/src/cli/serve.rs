@@ -6,6 +6,7 @@ mod exposure;
 use std::future::Future;
 use std::io::{ErrorKind, Read as _};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -220,13 +221,23 @@ async fn serve(
     let builder = builder(settings, &client_addr, https, thread.is_some() && !application.is_short());
     // In a task of its own, so that a disk that hangs does not keep the process from ending.
     let starting = spawn(thread, application.start(builder, state));
-    let hosted = tokio::select! {
-        hosted = starting => match hosted.map_err(Failure::other)? {
-            Err(StartError::Stopped(reason)) => return Ok(Some(reason)),
-            started => started?,
+    let started = tokio::select! {
+        started = starting => match started {
+            Ok(Ok(hosted)) => ControlFlow::Continue(hosted),
+            Ok(Err(StartError::Stopped(reason))) => ControlFlow::Break(Ok(Some(reason))),
+            Ok(Err(error)) => ControlFlow::Break(Err(error.into())),
+            Err(error) => ControlFlow::Break(Err(Failure::other(error))),
         },
         never = report_long_start() => match never {},
-        () = &mut end => return Ok(None),
+        () = &mut end => ControlFlow::Break(Ok(None)),
+    };
+    let hosted = match started {
+        ControlFlow::Continue(hosted) => hosted,
+        ControlFlow::Break(outcome) => {
+            // The requests that wait for the start must learn that they had no effect.
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.close()).await;
+            return outcome;
+        }
     };
     if let Some(thread) = thread.filter(|_| application.is_short()) {
         server.share(thread.clone());

@@ -625,7 +625,10 @@ mod tests {
             (format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101)), 431, "100 headers"),
             // A body that is not read is no head.
             (
-                format!("PUT /a HTTP/1.1\r\ncontent-length: 2000000\r\n\r\n{}", "a\n".repeat(1_000_000)),
+                format!(
+                    "PUT /v1/status HTTP/1.1\r\ncontent-length: 2000000\r\n\r\n{}",
+                    "a\n".repeat(1_000_000)
+                ),
                 503,
                 "starting",
             ),

@@ -78,7 +78,8 @@ async fn an_event_source_gets_a_temporary_error_as_an_event() {
     let (starting, server) =
         (quorate_service::Server::start_with(listener, None, &PROFILE), Server::fresh().await);
     let ask = async |address: &str, path: &str, accept: &str| {
-        let request = server.http.get(format!("http://{address}{path}"));
+        // Without a time limit, each request would wait for the start.
+        let request = server.http.get(format!("http://{address}{path}")).header("quorate-timeout-ms", "10");
         request.header("accept", accept).header("last-event-id", "7").send().await.unwrap()
     };
     for (address, path, code) in [
