@@ -2,7 +2,10 @@
 
 use std::future::pending;
 use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use quorate_node::fleet::{Limits, Placement};
 use quorate_node::{Node, StateMachine};
 use quorate_service::access::TokenRole;
@@ -10,7 +13,9 @@ use quorate_service::axum::{self, Router, extract, routing::get};
 use quorate_service::config::Options;
 use quorate_service::{Client, Embedded, FleetService, Service};
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Barrier;
 
 use crate::common::{ANY_PORTS, LONG, Process, Sum, Summing as _, curl, within};
 
@@ -230,5 +235,36 @@ async fn a_group_applies_commands_within_a_span() {
     embedded.handle().node().bootstrap().await.unwrap();
     embedded.handle().create(7, Placement::voters([1])).await.unwrap();
     assert!(embedded.handle().group(7).propose(()).await.unwrap());
+    embedded.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_a_request_to_a_route_of_the_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let embedded = Sum::service().embed(options(dir.path()), address, "/q").await.unwrap();
+
+    // The handler meets the test when it begins, and again before it responds.
+    let barrier = Arc::new(Barrier::new(2));
+    let shared = barrier.clone();
+    let handler = async move || {
+        shared.wait().await;
+        shared.wait().await;
+    };
+    let own = embedded.delay_stop_for(Router::new().route("/own", get(handler)));
+    tokio::spawn(axum::serve(listener, own).into_future());
+    let mut client = TcpStream::connect(address).await.unwrap();
+    client.write_all(b"GET /own HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    within(barrier.wait()).await;
+
+    let mut closed = pin!(embedded.close_on(std::future::ready(())));
+    assert_eq!(closed.as_mut().now_or_never(), None);
+    barrier.wait().await;
+    let mut response = String::new();
+    within(client.read_to_string(&mut response)).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
+
+    within(closed).await;
     embedded.shutdown().await.unwrap();
 }

@@ -41,7 +41,8 @@ async fn serve(arguments: ServeArgs) -> Result<(), Failure> {
     let listener = TcpListener::bind(arguments.listen()?).await?;
     let quorate = service().embed(arguments, listener.local_addr()?, "/quorate").await?;
     let own = Router::new().route("/visit", post(visit)).with_state(quorate.handle().clone());
-    let app = own.merge(quorate.router()).into_make_service_with_connect_info::<SocketAddr>();
+    let app = quorate.delay_stop_for(own).merge(quorate.router());
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
 
     let mut terminate = signal(SignalKind::terminate())?;
     let closed = quorate.close_on(async move { terminate.recv().await });

@@ -10,6 +10,10 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::extract::Request;
+use axum::http::{HeaderValue, header};
+use axum::middleware::Next;
+use axum::response::Response;
 use futures_util::future::select;
 use quorate::watch::Receiver;
 use tokio::sync::watch::Sender;
@@ -100,6 +104,16 @@ impl PlannedStop {
     pub(super) fn is_quiet(&self) -> bool {
         self.requests_in_progress.load(Ordering::Acquire) == 0
             && self.created.elapsed() >= Duration::from_millis(self.quiet_at_ms.load(Ordering::Relaxed))
+    }
+
+    /// Serves a request that passes neither the listener nor a gate of the service, and does their part in a stop.
+    pub(crate) async fn serve_client(&self, request: Request, next: Next) -> Response {
+        let _delays_stop = self.client_request();
+        let mut response = next.run(request).await;
+        if self.has_begun() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
     }
 
     pub(super) fn client_request(&self) -> ClientRequest<'_> {

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
 use futures_util::future::BoxFuture;
 use quorate_node::{Builder, StartError, StopReason};
 use tokio::sync::watch::Sender;
@@ -34,7 +36,7 @@ use crate::threads::ProtocolThread;
 ///     let options = Options { id: Some(1), data: Some("data".into()), ..Options::default() };
 ///     let quorate = service.embed(options, listener.local_addr()?, "/quorate").await?;
 ///     let closed = quorate.close_on(tokio::signal::ctrl_c());
-///     let server = axum::serve(listener, own.merge(quorate.router())).with_graceful_shutdown(closed);
+///     let server = axum::serve(listener, quorate.delay_stop_for(own).merge(quorate.router())).with_graceful_shutdown(closed);
 ///     quorate.run(server).await
 /// }
 /// ```
@@ -63,10 +65,20 @@ impl<H: Send + 'static> Embedded<H> {
         self.router.clone().with_state(())
     }
 
+    /// Makes your own routes part of a planned stop: their requests delay a stop or a removal of the node, and each response then closes
+    /// its connection. Leave out your health checks and metrics, because their requests never end.
+    pub fn delay_stop_for<T: Clone + Send + Sync + 'static>(&self, routes: Router<T>) -> Router<T> {
+        let stop = self.stop.clone();
+        routes.layer(from_fn(move |request: Request, next: Next| {
+            let stop = stop.clone();
+            async move { stop.serve_client(request, next).await }
+        }))
+    }
+
     /// Returns the future for axum's `with_graceful_shutdown`. It completes after `signal`, or once the node or a task has failed.
     ///
     /// After the signal, the node first stops being ready, transfers leadership, and serves until the clients of [`router`](Self::router)
-    /// have left, for up to 11 seconds.
+    /// and of [`delay_stop_for`](Self::delay_stop_for) have left, for up to 11 seconds.
     ///
     /// It then ends the tasks and the streams of the service; axum would wait forever for an open page. The node still serves the remaining requests.
     pub fn close_on<F: Future>(&self, signal: F) -> impl Future<Output = ()> + use<H, F> {
