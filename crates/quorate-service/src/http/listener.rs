@@ -61,6 +61,9 @@ const REST_MAX: Duration = Duration::from_secs(60);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Time for which a port that is to close waits for one more connection.
+const LAST_ACCEPT_WAIT: Duration = Duration::from_millis(100);
+
 /// First bytes of an HTTP/2 connection. Members use HTTP/2 with each other, clients do not.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
@@ -127,7 +130,6 @@ pub(super) async fn serve(
     let mut connections = JoinSet::new();
     let mut is_failing = false;
     let mut closed = pin!(closed(closing.clone()));
-    let mut port_closed = pin!(routes.stop.port_closed());
     loop {
         // Further connections wait in the queue of the operating system, where they use no descriptor of this process.
         let accepted = async {
@@ -139,7 +141,7 @@ pub(super) async fn serve(
             () = &mut closed => break,
             accepted = accepted => accepted,
             // Last, because the system resets each connection that is still in its queue.
-            () = &mut port_closed => {
+            () = until_time_to_close(&routes.stop) => {
                 let address = port.address;
                 drop(port);
                 port = tokio::select! {
@@ -147,7 +149,6 @@ pub(super) async fn serve(
                     () = &mut closed => return finish(connections).await,
                     port = reopen(address, &routes.stop) => port,
                 };
-                port_closed.set(routes.stop.port_closed());
                 continue;
             }
         };
@@ -188,6 +189,18 @@ pub(super) async fn serve(
     }
     drop(port);
     finish(connections).await;
+}
+
+/// Completes when the port should close. The caller calls this again after each accepted connection.
+///
+/// The runtime learns of a new connection only when it next polls its sockets, so the queue of a busy server may hold one that it has not
+/// seen. Right after a connection was accepted, the next attempt asks the system itself. The port therefore closes at that moment, which
+/// leaves only microseconds for a connection to arrive and be reset.
+async fn until_time_to_close(stop: &PlannedStop) {
+    if !stop.is_port_closed() {
+        stop.port_closed().await;
+        sleep(LAST_ACCEPT_WAIT).await;
+    }
 }
 
 async fn finish(mut connections: JoinSet<()>) {

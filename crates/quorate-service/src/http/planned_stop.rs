@@ -125,6 +125,10 @@ impl PlannedStop {
         self.reasons.load(Ordering::Relaxed) > 0
     }
 
+    pub(super) fn is_port_closed(&self) -> bool {
+        *self.port_closures.borrow() > 0
+    }
+
     /// Completes when the server must accept no further connections.
     pub(super) async fn port_closed(&self) {
         drop(self.port_closures.subscribe().wait_for(|closures| *closures > 0).await);
