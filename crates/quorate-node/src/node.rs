@@ -922,7 +922,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// If `has_clients` returns true when the leader is about to remove this node, the node stops being [ready](Self::ready), declines
     /// leadership, and goes on serving. The removal waits until `has_clients` returns false, for at most eight seconds, or four fifths of the
-    /// request timeout. If the removal is abandoned, the node is ready again three seconds later. `has_clients` must not block.
+    /// request timeout. If the removal fails, the node is ready again three seconds later. `has_clients` must not block.
     pub fn delay_removal_while(&self, has_clients: impl Fn() -> bool + Send + Sync + 'static) {
         self.inner.local.removal_notice().add_client_check(Arc::new(has_clients));
     }
@@ -956,6 +956,7 @@ impl<S: StateMachine> Node<S> {
     }
 
     /// While the clients of this node [delay its removal](Self::delay_removal_while): the time at which the delay ends.
+    #[doc(hidden)]
     pub fn removal_deadline(&self) -> watch::Receiver<Option<tokio::time::Instant>> {
         self.inner.local.removal_notice().watch_deadline()
     }

@@ -167,7 +167,35 @@ fn a_member_without_clients_or_without_a_response_does_not_delay_its_removal() {
 
     cluster.fetch(3, "/v1/kv/a", "");
     cluster.process(3).halt();
-    assert!(remove(3) < SECOND);
+    assert!(remove(3) < 3 * SECOND);
+}
+
+#[test]
+fn a_short_pause_of_the_leaving_member_is_no_agreement() {
+    let cluster = Cluster::of(&[""; 3]);
+    let pause = async {
+        sleep(SECOND).await;
+        cluster.process(3).halt();
+        sleep(SECOND * 3 / 4).await;
+        cluster.process(3).resume();
+    };
+    UNCHECKED.during(&cluster, async { tokio::join!(biased; pause, timed(&cluster, 1, "member remove 3")) });
+}
+
+#[test]
+fn clients_that_move_to_another_leaving_member_do_not_add_a_delay() {
+    let cluster = Cluster::of(&[""; 3]);
+    let later_client = async {
+        sleep(4 * SECOND).await;
+        for _ in 0..60 {
+            assert_eq!(UNCHECKED.failure_at(3).await, None);
+            sleep(SECOND / 10).await;
+        }
+    };
+    let change = exchange(1, "POST /v1/admin/change-membership", JSON, r#"{"voters":[1]}"#);
+    let both = async { tokio::join!(biased; later_client, change).1.unwrap() };
+    let response = Load { nodes: &[2], ..UNCHECKED }.during(&cluster, both);
+    assert!(is_ok(&response), "{response}");
 }
 
 #[test]

@@ -121,8 +121,9 @@ calls! {
         /// As [`LinkedVoters`] for these members, the node itself included, if they have disk space.
         LinkedWithSpace = 122, Control, Members: BTreeSet<NodeId> as Json => BTreeSet<NodeId> as Json;
 
-        /// Tells a member that the leader is about to remove it. The response is false while it waits for its clients to leave.
-        PrepareRemoval = 123, Control, Members: () as Empty => bool as Json;
+        /// Tells a member that the leader is about to remove it. The request says whether others leave too. The response is false while
+        /// the member waits for its clients to leave.
+        PrepareRemoval = 123, Control, Members: bool as Json => bool as Json;
     }
 
     // All requests have the kind `CALL_KIND`. Each is the variant of `PeerRequest` with its name, in postcard.

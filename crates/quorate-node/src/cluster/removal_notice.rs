@@ -41,14 +41,17 @@ impl RemovalNotice {
     }
 
     /// Takes or renews the leader's notice. Returns whether this node agrees to be removed now.
-    pub(crate) fn receive(&self, timeouts: &Timeouts) -> bool {
+    ///
+    /// If others leave too, a node without clients also keeps the notice. Otherwise their clients would move to this node, and its own delay
+    /// would only begin then.
+    pub(crate) fn receive(&self, others_leave: bool, timeouts: &Timeouts) -> bool {
         let client_checks = self.client_checks.lock().clone();
         let has_clients = client_checks.iter().any(|has_clients| has_clients());
         let now = Instant::now();
 
         let mut expires_at = self.expires_at.lock();
         if expires_at.is_none() {
-            if !has_clients {
+            if !has_clients && !others_leave {
                 return true;
             }
             tracing::info!("this node is about to be removed; it serves until its clients have left");

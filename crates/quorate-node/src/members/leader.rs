@@ -29,6 +29,9 @@ use crate::state::records::quorums::{Quorums, Rule};
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::records::settings::ClusterCommand;
 
+/// Notices in a row without a response in time, after which a member is removed without its agreement.
+const LATE_NOTICES_MAX: u32 = 3;
+
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;
 /// Why the library did not write an entry.
@@ -83,7 +86,9 @@ impl MembershipChanger {
         // left. To wait here would block all other changes, and a forwarded request has only two election timeouts.
         let is_late = |_| self.leadership.redirect("it waits for the members that leave");
         if let Some(id) = timeout_at(deadline, self.give_notice(&view, &step)).await.map_err(is_late)? {
-            return Err(self.leadership.redirect(format!("node {id} waits for its clients to leave")));
+            return Err(self.leadership.redirect(format!(
+                "node {id} waits for its clients to leave, which may need a timeout of ten seconds"
+            )));
         }
         tracing::info!(?change, ?step, "changing the membership");
         let sets = matches!(step, MembershipStep::Settings(_));
@@ -170,27 +175,46 @@ impl MembershipChanger {
 
     /// Tells the members that a step removes. Returns one that waits for its clients to leave.
     ///
-    /// A member that does not respond, or is too old to know the call, does not delay its removal.
+    /// A member that is down, or is too old to know the call, does not delay its removal.
     async fn give_notice(&self, view: &MembershipView, step: &MembershipStep) -> Option<NodeId> {
         // Not `view.live`: a leader that has just taken over from the leaving member may not have heard from it yet.
-        let silent = self.leadership.silent(&self.local.metrics());
-        let within = self.local.timeouts().election_min.min(self.local.timeouts().request / 4);
-
-        let notices = (&view.leaving(Some(step)) - &silent).into_iter().map(async |id| {
-            if id == self.local.id() {
-                return (!self.prepare_own_removal()).then_some(id);
-            }
-            let agrees = self.peers.ask::<calls::PrepareRemoval>((id, view.nodes.get(&id)?), (), within);
-            matches!(timeout(within, agrees).await, Ok(Ok(false))).then_some(id)
+        let leaving = &view.leaving(Some(step)) - &self.leadership.silent(&self.local.metrics());
+        let others_leave = leaving.len() > 1;
+        let notices = leaving.into_iter().map(async |id| {
+            let agrees = match id == self.local.id() {
+                true => self.prepare_own_removal(others_leave),
+                false => self.agrees_to_removal((id, view.nodes.get(&id)?), others_leave).await,
+            };
+            (!agrees).then_some(id)
         });
         join_all(notices).await.into_iter().flatten().next()
     }
 
+    /// A response that is late once is no agreement, because the member may have clients and be busy with them.
+    async fn agrees_to_removal(&self, (id, member): (NodeId, &Member), others_leave: bool) -> bool {
+        let timeouts = self.local.timeouts();
+        let within = timeouts.election_min.min(timeouts.request / 4);
+        // The transport would report a connection that is only slow as one that failed.
+        let asked = self.peers.ask::<calls::PrepareRemoval>((id, member), others_leave, within * 2);
+        let response = timeout(within, asked).await;
+
+        let mut late_counts = self.late_notices.lock();
+        let late_count = late_counts.remove(&id).unwrap_or(0) + 1;
+        match response {
+            Ok(response) => response.unwrap_or(true),
+            Err(_) if late_count >= LATE_NOTICES_MAX => true,
+            Err(_) => {
+                late_counts.insert(id, late_count);
+                false
+            }
+        }
+    }
+
     /// Takes the leader's notice. Returns whether this node agrees to be removed now.
-    pub(crate) fn prepare_own_removal(&self) -> bool {
+    pub(crate) fn prepare_own_removal(&self, others_leave: bool) -> bool {
         // With a disk that hangs, the node would wait for requests that it cannot finish.
         let disk_hangs = !self.eligibility.probes().hanging().is_empty();
-        disk_hangs || self.local.removal_notice().receive(self.local.timeouts())
+        disk_hangs || self.local.removal_notice().receive(others_leave, self.local.timeouts())
     }
 
     /// Refuses a step that removes this leader if the next voters could not elect another one that can serve.

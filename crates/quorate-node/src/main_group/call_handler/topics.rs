@@ -178,7 +178,7 @@ impl Serve<calls::Stopped> for TopicServer {
 }
 
 impl Serve<calls::PrepareRemoval> for TopicServer {
-    async fn serve(&self, (): ()) -> Result<bool, CallRefusal> {
-        Ok(self.group.members.prepare_own_removal())
+    async fn serve(&self, others_leave: bool) -> Result<bool, CallRefusal> {
+        Ok(self.group.members.prepare_own_removal(others_leave))
     }
 }
