@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_node::errors::NotAccepted;
 use quorate_node::fleet::{Fleet, GroupError, Placement};
 use quorate_node::membership::MembershipError;
-use quorate_node::testing::{Process, World};
+use quorate_node::testing::{Process, Program, TestCluster, World};
 use quorate_node::{AlarmKind, Builder, IdempotencyKey, Node, ProposeError, StateMachine};
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use crate::names::{address, builder};
 const SECOND: Duration = Duration::from_secs(1);
 const MIB: u64 = 1 << 20;
 
-/// Its share for keys holds about 125 of them.
+/// Its share for keys holds about 140 of them.
 const SMALL_MEMORY: u64 = MIB;
 const RESPONSE_BYTES: usize = 850;
 
@@ -191,6 +191,30 @@ fn a_full_state_refuses_only_growth() {
 }
 
 #[test]
+fn an_expired_key_is_no_retry() {
+    for kind in KINDS {
+        let cluster = with_memory(kind, 100 * MIB);
+        cluster.set_retention(SECOND).unwrap();
+        assert_eq!(cluster.send(Some(1), Command::Add(26 * MIB)), Ok(1));
+        cluster.pass(3);
+        assert_eq!(cluster.send(Some(1), Command::Add(26 * MIB)), Err(NotAccepted::NoSpace));
+    }
+}
+
+#[test]
+fn a_shorter_retention_frees_the_keys_of_an_idle_group() {
+    for kind in KINDS {
+        let cluster = with_memory(kind, SMALL_MEMORY);
+        assert_eq!(cluster.send_keys(0..110), 110);
+        cluster.pass(2);
+        assert!(cluster.alarm(3, AlarmKind::NearLimit).is_some());
+        cluster.set_retention(SECOND).unwrap();
+        cluster.pass(3);
+        assert_eq!(cluster.alarm(3, AlarmKind::NearLimit), None);
+    }
+}
+
+#[test]
 fn a_state_without_a_size_is_judged_by_the_process_of_each_voter() {
     for (kind, id) in [(Kind::Node, 1), (Kind::Node, 3), (Kind::Fleet, 1), (Kind::Fleet, 3)] {
         let cluster = Cluster::<false>::start(kind, |_, builder| builder.memory_bytes_max(100 * MIB));
@@ -212,7 +236,7 @@ fn full_keys_refuse_only_new_keys_and_a_shorter_retention_makes_room() {
     for kind in KINDS {
         let cluster = with_memory(kind, SMALL_MEMORY);
         let accepted = cluster.send_keys(0..200) as u64;
-        assert!((120..132).contains(&accepted), "{accepted}");
+        assert!((135..145).contains(&accepted), "{accepted}");
         let Err(NotAccepted::KeysFull { retry_after }) = cluster.send(Some(200), Command::Add(0)) else {
             panic!()
         };
@@ -233,7 +257,7 @@ fn a_voter_with_less_memory_stops_new_keys() {
         let memory = |id| if id == 3 { SMALL_MEMORY } else { 1000 * MIB };
         let cluster: Cluster = Cluster::start(kind, |id, builder| builder.memory_bytes_max(memory(id)));
         let accepted = cluster.send_keys(0..300);
-        assert!((150..190).contains(&accepted), "{accepted}");
+        assert!((170..210).contains(&accepted), "{accepted}");
         assert!(cluster.send(None, Command::Add(1)).is_ok());
 
         cluster.set_retention(5 * SECOND).unwrap();
@@ -256,7 +280,7 @@ fn a_rate_that_cannot_last_raises_an_alarm_within_a_minute_with_a_retention_that
         let alarm = cluster.alarm(3, AlarmKind::NearLimit).unwrap();
         let seconds: u32 =
             alarm.split("`key-retention ").nth(1).unwrap().split('`').next().unwrap().parse().unwrap();
-        assert!((45..60).contains(&seconds), "{alarm}");
+        assert!((48..66).contains(&seconds), "{alarm}");
 
         cluster.set_retention(seconds * SECOND).unwrap();
         assert_eq!(cluster.send_keys(1000..1500), 500);
@@ -287,4 +311,20 @@ fn a_retention_needs_whole_seconds_and_cluster_version_6() {
         assert!(refusal(retention).contains("from 1 to 2592000"));
     }
     assert!(refusal(SECOND).contains("needs cluster version 6"));
+}
+
+#[test]
+fn the_replay_of_old_keys_is_no_rate() {
+    let program =
+        Program::new(Store::<true>::default).options(|_, builder| builder.memory_bytes_max(SMALL_MEMORY));
+    let mut cluster = TestCluster::start(1, 1, program);
+    let key = IdempotencyKey::new(None, "batch").unwrap();
+    cluster.run(1, async |node| node.propose_many_with_key(key, vec![Command::Renew; 110]).await).unwrap();
+    cluster.pass(20 * SECOND);
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.pass(20 * SECOND);
+
+    let alarms = cluster.run(1, async |node| node.status().alarms);
+    assert!(matches!(&alarms[..], [alarm] if alarm.text.contains("`idempotency_bytes`")), "{alarms:?}");
 }

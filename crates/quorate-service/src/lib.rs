@@ -43,7 +43,6 @@ pub mod api;
 mod application;
 #[cfg(feature = "http")]
 mod backups;
-#[cfg_attr(not(feature = "http"), expect(dead_code, reason = "only `serve` reads the memory limit"))]
 #[cfg(feature = "http")]
 mod cli;
 #[cfg(feature = "http")]

@@ -33,16 +33,18 @@ impl MainGroup {
         }
     }
 
+    /// The driver of a fleet counts for its groups instead.
     fn count_memory(&self) {
-        let (state, memory) = (self.local.state(), &self.space.memory);
-        // The driver of a fleet counts for its groups.
-        if !self.local.fleet().has_groups() {
-            let keys = state.keys();
-            let kept = keys.usage_at(self.time.estimate().unwrap_or_default());
-            memory.keys.record(kept.bytes, keys.applied_bytes());
-            memory.record_sessions(state.session_bytes());
+        if self.local.fleet().has_groups() {
+            return;
         }
-        memory.keys.sample_rate(state.keys().retention().duration());
+        let (state, memory) = (self.local.state(), &self.space.memory);
+        memory.record_sessions(state.session_bytes());
+
+        let (keys, now) = (state.keys(), self.time.estimate().unwrap_or_default());
+        let kept = keys.usage_at(now).bytes;
+        memory.keys.record(kept, keys.usage().bytes - kept);
+        memory.keys.sample_rate(keys.retention().duration(), |age| keys.usage_within(age, now).bytes);
     }
 }
 

@@ -51,7 +51,8 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
     if let Some(text) = group.space.memory.alarm() {
         raise(AlarmKind::NoMemory, text);
     }
-    if let Some(text) = group.space.memory.keys.alarm(group.local.state().keys().retention().duration()) {
+    let retention = group.local.state().keys().retention().duration();
+    if let Some(text) = group.space.memory.keys.alarm(retention, group.local.state().cluster_version()) {
         raise(AlarmKind::NearLimit, text);
     }
     if group.log_repair.is_running() {

@@ -238,7 +238,7 @@ mod tests {
         assert!(!memory(None, 400).is_full());
         let memory = memory(None, 450);
         assert!(memory.alarm().unwrap().contains("reports no size"));
-        memory.keys.record(50, 0);
+        memory.keys.record(20, 30);
         assert!(!memory.is_full());
     }
 }

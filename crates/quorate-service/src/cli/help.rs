@@ -14,7 +14,10 @@ pub const TOOL: usize = 900;
 
 /// The commands that every application has. The application's own come first.
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Nodes and members", &["serve", "init", "join", "status", "member", "transfer-leader", "verify"]),
+    (
+        "Nodes and members",
+        &["serve", "init", "join", "status", "member", "transfer-leader", "verify", "key-retention"],
+    ),
     ("Backups and recovery", &["backup", "restore", "snapshot", "inspect", "recover", "replay"]),
     ("Access", &["token", "tls"]),
     ("Tools", &[COMPLETIONS]),

@@ -34,6 +34,7 @@ use crate::state::application::command::unpanicked;
 use crate::state::application::error::StateError;
 use crate::state::checks::audit::Checkpoint;
 use crate::state::checks::command_types::CommandTypes;
+use crate::state::records::idempotency::KeyRetention;
 use crate::storage::groups_folder::GroupSnapshots;
 use crate::storage::spool::Spool;
 use quorate_host::{Host, HostDirectory};
@@ -93,6 +94,8 @@ pub(crate) struct DriverContext {
     /// before it sent a heartbeat, and a follower refuses votes for a lease from after it received it: the leader's lease ends first.
     pub(crate) now: Time,
     pub(crate) links: Links,
+    /// The setting of the cluster, as the driver has last read it.
+    pub(crate) key_retention: KeyRetention,
     pub(crate) workers: Workers<(Key, JobResult)>,
     /// Replicas that may have work.
     pub(crate) ready: ReplicaQueue,

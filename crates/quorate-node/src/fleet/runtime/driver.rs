@@ -246,6 +246,7 @@ impl FleetDriver {
         let context = DriverContext {
             now: Time::ZERO,
             links: Links::new(inner.clone(), setup.unreachable.clone()),
+            key_retention: Default::default(),
             workers: Workers::new(setup.limits.workers),
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),

@@ -181,7 +181,7 @@ impl GroupReplica {
         self.serve_readers();
         self.start_next_job(context);
 
-        let next_wake = if self.leads() { self.machine.next_wake() } else { None };
+        let next_wake = if self.leads() { self.machine.next_timer(context.key_retention) } else { None };
         self.set_next_wake(context, next_wake);
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {

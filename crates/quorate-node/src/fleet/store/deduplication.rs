@@ -17,8 +17,6 @@ pub(crate) struct NodeUsage(Arc<Mutex<DeduplicationUsage>>);
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeduplicationUsage {
     pub(crate) key_bytes: u64,
-    /// The memory of all keys that commands have added. On a node, it never falls.
-    pub(crate) applied_key_bytes: u64,
     pub(crate) session_bytes: u64,
     replicas: u64,
     /// The replicas with any keys, and with any sessions.
@@ -46,14 +44,12 @@ impl NodeUsage {
 
 impl UsageShare {
     pub(crate) fn count(&mut self, extras: Option<&GroupExtras>) {
-        let keys = extras.and_then(|it| it.keys.as_ref());
-        let (key_bytes, applied_key_bytes) = keys.map_or((0, 0), |it| (it.usage().bytes, it.applied_bytes()));
+        let key_bytes = extras.and_then(|it| it.keys.as_ref()).map_or(0, |keys| keys.usage().bytes);
         let clients = extras.and_then(|it| it.clients.as_ref());
         let (sessions, session_bytes) = clients.map_or((0, 0), |table| (table.len(), table.memory_bytes()));
         self.sessions = sessions;
         self.set(DeduplicationUsage {
             key_bytes,
-            applied_key_bytes,
             session_bytes,
             replicas: 1,
             with_keys: u64::from(key_bytes > 0),
@@ -90,7 +86,6 @@ impl UsageShare {
         if old != new {
             let mut all = self.node.0.lock();
             all.key_bytes = all.key_bytes.wrapping_sub(old.key_bytes).wrapping_add(new.key_bytes);
-            all.applied_key_bytes += new.applied_key_bytes.saturating_sub(old.applied_key_bytes);
             all.session_bytes =
                 all.session_bytes.wrapping_sub(old.session_bytes).wrapping_add(new.session_bytes);
             all.replicas = all.replicas - old.replicas + new.replicas;

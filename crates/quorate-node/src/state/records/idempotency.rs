@@ -56,8 +56,6 @@ struct UsedTable {
     by_client: OrdMap<u64, KeyUsage>,
     /// The newest setting that the table has seen. `None` until an entry of cluster version 6 has brought one.
     retention: Option<KeyRetention>,
-    /// The memory of all keys that commands have added since the table was loaded, in bytes. It is not replicated.
-    applied_bytes: u64,
 }
 
 impl IdempotencyTable {
@@ -110,9 +108,11 @@ impl IdempotencyTable {
 
     /// When a group should [drop its expired keys](Self::drop_expired): once all are expired, or the oldest has been for a while. A new
     /// key removes only a few, so rare ones would keep those of a burst in memory for weeks.
-    pub(crate) fn next_expiry(&self) -> Option<Time> {
+    ///
+    /// `setting` is the retention of the cluster. An idle group learns of it only through the entry that drops its keys.
+    pub(crate) fn next_expiry(&self, setting: KeyRetention) -> Option<Time> {
         let oldest = self.keys().next()?.record.time;
-        let retention = self.retention().duration();
+        let retention = self.retention().duration().min(self.retention_with(Some(setting)).duration());
         Some(self.time()?.min(oldest + retention / 6) + retention + Duration::from_millis(1))
     }
 
@@ -142,15 +142,15 @@ impl IdempotencyTable {
         self.0.as_ref().map(|table| table.log.usage()).unwrap_or_default()
     }
 
-    /// The usage of the keys that are not expired.
-    pub(crate) fn usage_at(&self, now: Time) -> KeyUsage {
-        let oldest_kept = self.retention().oldest_kept(now);
-        self.0.as_ref().map(|table| table.log.usage_since(oldest_kept)).unwrap_or_default()
+    /// The usage of the keys that are at most this old.
+    pub(crate) fn usage_within(&self, age: Duration, now: Time) -> KeyUsage {
+        let oldest = Time::from_millis(now.as_millis().saturating_sub(age.as_secs().saturating_mul(1000)));
+        self.0.as_ref().map(|table| table.log.usage_since(oldest)).unwrap_or_default()
     }
 
-    /// The memory of all keys that commands have added since the table was loaded, in bytes.
-    pub(crate) fn applied_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |table| table.applied_bytes)
+    /// The usage of the keys that are not expired.
+    pub(crate) fn usage_at(&self, now: Time) -> KeyUsage {
+        self.usage_within(self.retention().duration(), now)
     }
 
     /// Refuses a stamped command with a new key, if the keys that are not expired leave no room for it in `bytes_max`.
@@ -236,7 +236,7 @@ impl IdempotencyTable {
         let mut answer = apply()?;
         answer.reply.tag_for_key(command.format);
         let record = KeyRecord::new(now, at.index, &request, terms.and(Some(&id)));
-        self.used().add_applied(&record, &answer.reply);
+        assert_eq!(self.used().insert(&record, &answer.reply), Ok(()), "a reply has a response, or a cause");
         Ok(answer)
     }
 
@@ -275,12 +275,6 @@ impl IdempotencyTable {
 }
 
 impl UsedTable {
-    fn add_applied(&mut self, record: &KeyRecord<'_>, reply: &ApplyReply) {
-        let before = self.log.usage();
-        assert_eq!(self.insert(record, reply), Ok(()), "an applied command has a response, or a cause");
-        self.applied_bytes += (self.log.usage() - before).bytes;
-    }
-
     fn insert(&mut self, record: &KeyRecord<'_>, reply: &ApplyReply) -> Result<(), String> {
         let encoded = encode(&(record, reply))?;
         // A chunk is a row on disk, and release 0.1.5 expects one record in each row.

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::api::alarm::{LimitUsage, NEAR_LIMIT_PERCENT};
 use crate::api::error::NotAccepted;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::LogCommand;
 use crate::state::application::erased::UntypedStateMachine;
 use crate::state::records::idempotency::IdempotencyTable;
@@ -42,16 +43,14 @@ pub(crate) struct KeyMemory {
     counts: Mutex<KeyCounts>,
 }
 
-/// In bytes, and rates in bytes per second.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct KeyCounts {
+    /// In bytes.
     limit: u64,
     kept: u64,
-    /// The last total of the keys that commands have added, and its growth since `sampled`.
-    applied: u64,
-    growth: u64,
-    sampled: Instant,
-    /// The number of samples whose rate was too high, and the highest of these rates.
+    expired: u64,
+    sampled: Option<Instant>,
+    /// The number of samples whose rate was too high, and the highest of these rates in bytes per second.
     high_samples: u32,
     peak_rate: u64,
 }
@@ -67,16 +66,7 @@ pub(crate) struct KeyRoom {
 impl KeyMemory {
     pub(super) fn new(memory_limit: Option<u64>) -> Self {
         let share = memory_limit.map_or(UNKNOWN_LIMIT_BYTES, |bytes| bytes / SHARE_PARTS);
-        let counts = KeyCounts {
-            limit: share,
-            kept: 0,
-            applied: 0,
-            growth: 0,
-            sampled: Instant::now(),
-            high_samples: 0,
-            peak_rate: 0,
-        };
-        Self { share, counts: Mutex::new(counts) }
+        Self { share, counts: Mutex::new(KeyCounts { limit: share, ..KeyCounts::default() }) }
     }
 
     pub(crate) fn lower_limit(&self, bytes: u64) {
@@ -87,35 +77,36 @@ impl KeyMemory {
         self.counts.lock().limit
     }
 
+    /// The memory that the keys take, also the expired ones.
     pub(super) fn bytes(&self) -> u64 {
-        self.counts.lock().kept
+        let counts = self.counts.lock();
+        counts.kept + counts.expired
     }
 
     /// See [`OVERFULL_PARTS`].
     pub(crate) fn is_overfull(&self) -> bool {
-        self.bytes() > self.share + self.share / OVERFULL_PARTS
+        self.counts.lock().kept > self.share + self.share / OVERFULL_PARTS
     }
 
-    /// Records the memory of the keys that are kept, and of all that commands have added. The latter begins again with each snapshot
-    /// that is installed.
-    pub(crate) fn record(&self, kept: u64, applied: u64) {
+    /// Records the memory of the keys that are kept, and of the expired ones that the next keys will replace.
+    pub(crate) fn record(&self, kept: u64, expired: u64) {
         let mut counts = self.counts.lock();
-        counts.growth += applied.saturating_sub(counts.applied);
-        counts.applied = applied;
         counts.kept = kept;
+        counts.expired = expired;
     }
 
-    /// Measures the rate of new keys, if that is due.
-    pub(crate) fn sample_rate(&self, retention: Duration) {
-        let mut counts = self.counts.lock();
-        let elapsed = counts.sampled.elapsed();
-        if elapsed < SAMPLE_INTERVAL {
+    /// Measures the rate of new keys, if that is due. `bytes_within` returns the memory of the keys that are at most that old.
+    ///
+    /// The age of the keys counts, and not when this node has applied them. Otherwise the replay after a restart would look like a flood.
+    pub(crate) fn sample_rate(&self, retention: Duration, bytes_within: impl FnOnce(Duration) -> u64) {
+        if self.counts.lock().sampled.is_some_and(|sampled| sampled.elapsed() < SAMPLE_INTERVAL) {
             return;
         }
-        let rate = (counts.growth as f64 / elapsed.as_secs_f64()) as u64;
-        counts.growth = 0;
-        counts.sampled += elapsed;
+        let window = SAMPLE_INTERVAL.min(retention);
+        let rate = bytes_within(window) / window.as_secs().max(1);
 
+        let mut counts = self.counts.lock();
+        counts.sampled = Some(Instant::now());
         if counts.is_near_limit(rate.saturating_mul(retention.as_secs())) {
             counts.high_samples = counts.high_samples.saturating_add(1);
             counts.peak_rate = counts.peak_rate.max(rate);
@@ -127,7 +118,7 @@ impl KeyMemory {
     }
 
     /// The warning of a rate that cannot last through the retention, with a retention that would fit.
-    pub(crate) fn alarm(&self, retention: Duration) -> Option<String> {
+    pub(crate) fn alarm(&self, retention: Duration, version: ClusterVersion) -> Option<String> {
         let counts = *self.counts.lock();
         let is_lasting = counts.high_samples >= HIGH_SAMPLES_MIN || counts.is_near_limit(counts.kept);
         let needed = counts.peak_rate.saturating_mul(retention.as_secs());
@@ -136,14 +127,18 @@ impl KeyMemory {
         }
 
         let fitting = u128::from(counts.limit) * SUGGESTED_PERCENT / 100 / u128::from(counts.peak_rate);
+        let fitting = fitting.max(1);
+        let first = if version < ClusterVersion::V6 {
+            "complete the upgrade to cluster version 6, and then "
+        } else {
+            ""
+        };
         Some(format!(
             "idempotency keys arrive too fast for their retention of {} s: they would take {} MiB, and new ones are refused at {} MiB, \
-             or three quarters of that for one token; set a key retention of {} s (`key-retention {}`), or add memory",
+             or three quarters of that for one token; {first}set a key retention of {fitting} s (`key-retention {fitting}`), or add memory",
             retention.as_secs(),
             needed >> 20,
             counts.limit >> 20,
-            fitting.max(1),
-            fitting.max(1),
         ))
     }
 

@@ -1,11 +1,13 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
 use std::sync::MutexGuard;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
 use super::ReplicaState;
 use crate::api::error::NotAccepted;
+use crate::api::time::Time;
 use crate::fleet::model::entry::GroupProposal;
 use crate::fleet::model::timer::{GroupTimer, TimerKind};
 use crate::fleet::model::wire::CallOutcome;
@@ -15,12 +17,12 @@ use crate::state::application::command::LogCommand;
 use crate::state::application::error::StateError;
 use crate::state::application::feed::FeedError;
 use crate::state::records::client_sessions::reply_to_duplicate;
-use crate::state::records::idempotency::IdempotencyTable;
+use crate::state::records::idempotency::{IdempotencyTable, KeyRetention};
 use crate::storage::memory::keys::KeyRoom;
 
 #[derive(Default)]
 pub(super) struct PublishedState {
-    next_wake: Option<GroupTimer>,
+    next_wake: Option<Time>,
     keys: Option<IdempotencyTable>,
     /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
     pub(super) loaded: u64,
@@ -54,13 +56,9 @@ impl ReplicaState {
                 None
             })),
         };
-        let timers = [
-            (*next_wake.as_ref().unwrap_or(&None), TimerKind::Wake),
-            (keys.as_ref().and_then(IdempotencyTable::next_expiry), TimerKind::KeyExpiry),
-        ];
-        let first = timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min();
         let mut published = self.published();
-        (published.keys, published.next_wake) = (keys, first);
+        published.keys = keys;
+        published.next_wake = *next_wake.as_ref().unwrap_or(&None);
         drop(published);
         self.changed.notify_waiters();
         next_wake.map(drop).map_err(StateError::of_engine)
@@ -70,8 +68,17 @@ impl ReplicaState {
         self.published().usage.bytes()
     }
 
-    pub(crate) fn next_wake(&self) -> Option<GroupTimer> {
-        self.published().next_wake
+    /// `key_retention` is the setting of the cluster.
+    pub(crate) fn next_timer(&self, key_retention: KeyRetention) -> Option<GroupTimer> {
+        let published = self.published();
+        let key_expiry = published.keys.as_ref().and_then(|keys| keys.next_expiry(key_retention));
+        let timers = [(published.next_wake, TimerKind::Wake), (key_expiry, TimerKind::KeyExpiry)];
+        timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min()
+    }
+
+    /// The memory of the keys that are at most this old, in bytes.
+    pub(crate) fn key_bytes_within(&self, age: Duration, now: Time) -> u64 {
+        self.published().keys.as_ref().map_or(0, |keys| keys.usage_within(age, now).bytes)
     }
 
     /// The index of the last applied entry; 0 before the first.

@@ -15,10 +15,14 @@ use super::envelope::KeyedRequest;
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, decode};
 
-/// Maximum size of a chunk with several records, in bytes. Each transaction of a state on disk writes the last chunk again.
-const CHUNK_BYTES_MAX: usize = 1000;
+/// A chunk is full at this size, in bytes. Each transaction of a state on disk writes the last chunk again, so it should be small.
+const CHUNK_BYTES: usize = 1000;
 
-/// The memory of a chunk beside its records, and that of an entry of the index, in bytes. A test measures both.
+/// A chunk takes this many records nevertheless, so that they share its overhead. It stays within the size in bytes.
+const CHUNK_KEYS_MIN: u64 = 8;
+const CHUNK_BYTES_MAX: usize = 40 * 1024;
+
+/// The memory of a chunk beside its records, and that of an entry of the index, in bytes. `tests/memory.rs` measures their sum.
 const CHUNK_OVERHEAD_BYTES: u64 = 112;
 const INDEX_BYTES: u64 = 24;
 
@@ -162,7 +166,10 @@ impl Chunk {
 impl KeyLog {
     /// Whether the last chunk has space for a record of this size.
     pub(super) fn last_chunk_takes(&self, bytes: usize) -> bool {
-        self.chunks.back().is_some_and(|last| last.bytes.len() + bytes <= CHUNK_BYTES_MAX)
+        self.chunks.back().is_some_and(|last| {
+            let has_few_keys = (self.added - last.before).keys < CHUNK_KEYS_MIN;
+            last.bytes.len() + bytes <= if has_few_keys { CHUNK_BYTES_MAX } else { CHUNK_BYTES }
+        })
     }
 
     /// Adds the first record of `bytes`, to a new chunk or to the last one. Returns it, and the bytes after it.

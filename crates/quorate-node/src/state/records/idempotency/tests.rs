@@ -206,16 +206,21 @@ fn the_table_agrees_with_a_map_and_with_its_stored_forms() {
 
 #[test]
 fn a_key_takes_at_most_96_bytes_beside_its_response() {
-    let mut replica = Replica { client: Some(u64::MAX), index: 1 << 40, ..Replica::new() };
-    for key in 0..1000 {
-        let key = IdempotencyKey::new(replica.client, &format!("{key:0255}")).unwrap();
-        let mut command = LogCommand::new(Bytes::new()).with_key(&key, u64::MAX, replica.terms).unwrap();
-        command.set_stamp(Time::from_millis(1 << 42));
-        let apply = || Ok::<_, ()>(ApplyReply::Tagged(vec![0; 32].into()).into());
-        replica.table.apply_once(ApplyPoint { index: replica.index, time: None }, &command, apply).unwrap();
+    for response_bytes in [0, 60, 500, 4096] {
+        let mut replica = Replica { client: Some(u64::MAX), index: 1 << 40, ..Replica::new() };
+        for key in 0..400 {
+            let key = IdempotencyKey::new(replica.client, &format!("{key:0255}")).unwrap();
+            let mut command = LogCommand::new(Bytes::new()).with_key(&key, u64::MAX, replica.terms).unwrap();
+            command.set_stamp(Time::from_millis(1 << 42));
+            let apply = || Ok::<_, ()>(ApplyReply::Tagged(vec![0; response_bytes].into()).into());
+            replica
+                .table
+                .apply_once(ApplyPoint { index: replica.index, time: None }, &command, apply)
+                .unwrap();
+        }
+        let bytes = replica.table.usage().bytes / 400;
+        assert!(bytes <= 96 + response_bytes as u64, "{bytes}");
     }
-    let bytes = replica.table.usage().bytes / 1000;
-    assert!(bytes <= 96 + 32, "{bytes}");
 }
 
 fn snapshot_of(position: &AppliedPosition) -> Vec<u8> {
