@@ -42,6 +42,8 @@ enum Command {
     Sim(Forwarded),
     /// Play faults and operations on whole clusters
     Cluster(Forwarded),
+    /// Fill every limit of real processes at once, under a cap of memory
+    Limits(Forwarded),
     Fuzz(fuzz::Options),
     Upgrade(upgrade::Options),
     Bench(bench::Options),
@@ -64,6 +66,7 @@ fn main() -> ExitCode {
         Command::Features(options) => features::run(options),
         Command::Sim(Forwarded { arguments }) => sim(&arguments),
         Command::Cluster(Forwarded { arguments }) => cluster(&arguments),
+        Command::Limits(Forwarded { arguments }) => limits(&arguments),
         Command::Fuzz(options) => fuzz::run(options),
         Command::Upgrade(options) => upgrade::run(options),
         Command::Bench(options) => bench::run(options),
@@ -119,6 +122,14 @@ fn cluster(arguments: &[String]) -> Result<bool, String> {
     // Both together, so that the server is next to the program that starts it.
     options.extend(has(&["--processes"]).then_some("--bin=quorate"));
     build_and_run("quorate-cluster", profile, &options, arguments)
+}
+
+fn limits(arguments: &[String]) -> Result<bool, String> {
+    // All together, so that the programs are next to the one that starts them.
+    let packages =
+        ["quorate-limits", "quorate-server", "sharded-kv", "job-queue"].map(|name| ["--package", name]);
+    let options = [packages.as_flattened(), &["--release", "--bins"]].concat();
+    build_and_run("quorate-limits", "release", &options, arguments)
 }
 
 /// Unlike `cargo run`, this can build with the features of other packages.
