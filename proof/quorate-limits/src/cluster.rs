@@ -76,7 +76,7 @@ impl Cluster {
 
         // The shell sets the cap, because `Command` can do so only in unsafe code.
         let mut command = Command::new("sh");
-        command.args(["-c", &format!("ulimit -d {} && exec \"$@\"", CAP_MIB << 10), "sh"]);
+        command.args(["-c", &format!("ulimit -S -d {} && exec \"$@\"", CAP_MIB << 10), "sh"]);
         command.arg(&self.program).arg("serve").args(self.options);
         command.args([format!("--id={}", node.id), format!("--data={}", node.id), format!("--join={peers}")]);
         command.args([format!("--listen={}", node.address), format!("--peer-listen={}", node.peer_address)]);
@@ -163,6 +163,10 @@ impl Node {
         let metrics = self.succeed(&Request::new(Method::GET, "/metrics")).await?.body;
         let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Ok(value.with_context(|| format!("node {} has no metric {name}", self.id))?.parse()?)
+    }
+
+    pub(crate) async fn has_alarm(&self, kind: &str) -> Result<bool> {
+        Ok(self.metric(&format!("quorate_alarm{{kind=\"{kind}\"}}")).await? == 1)
     }
 
     pub(crate) fn log(&self) -> Result<String> {

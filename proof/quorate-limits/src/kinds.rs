@@ -9,7 +9,7 @@ use crate::request::Request;
 const BATCH: u64 = 128;
 
 /// Groups of `job-fleet`. Each holds at most 10,000 jobs.
-const QUEUES: u64 = 32;
+const QUEUES: u64 = 24;
 
 /// A time to live that outlasts the test.
 const DAY_MS: u64 = 86_400_000;
@@ -59,21 +59,31 @@ pub(crate) struct Fill {
     pub(crate) request: Box<dyn Fn(u64) -> Request>,
     /// The code of the error that must end the series.
     pub(crate) refusal: Option<&'static str>,
+    pub(crate) no_space: NoSpace,
 }
 
-/// What the manual advises if the state is full.
+/// What the error `no_space` means for a [`Fill`] that is not meant to fill the state.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum NoSpace {
+    Fail,
+    /// The series may end early, because slow clients bring the process near its budget.
+    End,
+    /// The whole process counts, and it may exceed its share for a moment, such as during a snapshot.
+    Retry,
+}
+
+/// How the state is made smaller.
 pub(crate) enum Remedy {
-    /// The state is never full.
     None,
     Delete(Fill),
-    /// Run these commands, and then restart each node.
-    Restart(Vec<String>),
+    /// Commands of the program.
+    Run(Vec<String>),
 }
 
 impl KindName {
     pub(crate) fn kind(self) -> Kind {
         match self {
-            Self::Memory => server(&[], 16, 500),
+            Self::Memory => server(&["--snapshot-keep=10"], 16, 600),
             Self::Disk => server(&["--state=disk"], 280, 1500),
             Self::Tables => tables(),
             Self::Service => job_queue(),
@@ -84,11 +94,21 @@ impl KindName {
 
 impl Fill {
     fn new(name: &'static str, count: u64, request: impl Fn(u64) -> Request + 'static) -> Self {
-        Self { name, count, request: Box::new(request), refusal: None }
+        Self { name, count, request: Box::new(request), refusal: None, no_space: NoSpace::Fail }
+    }
+
+    fn at_most(name: &'static str, count: u64, request: impl Fn(u64) -> Request + 'static) -> Self {
+        Self { no_space: NoSpace::End, ..Self::new(name, count, request) }
     }
 
     fn until(refusal: &'static str, name: &'static str, request: impl Fn(u64) -> Request + 'static) -> Self {
         Self { refusal: Some(refusal), ..Self::new(name, ENDLESS, request) }
+    }
+
+    /// The first eviction of a session makes the requests of further new clients expire.
+    fn sessions(request: impl Fn(u64) -> Request + 'static) -> Self {
+        let identified = move |number| request(number).with_header("quorate-request", request_id(number));
+        Self::until("expired", "sessions", identified)
     }
 
     fn idempotency_keys(request: impl Fn(u64) -> Request + 'static) -> Self {
@@ -110,15 +130,15 @@ fn server(options: &'static [&'static str], large_values: u64, early_transaction
         options,
         create_groups: None,
         fills: vec![
-            Fill::new("sessions", 65_536 / BATCH, sessions),
+            Fill::until("expired", "sessions", sessions),
             Fill::idempotency_keys(|_| Request::post("/v1/batch", json!({"writes": small_puts()}))),
             Fill::new("large values", large_values, large_value),
             Fill::new("leases", 10_000, |_| new_lease()),
             Fill::new("expiring keys", early_transactions, expiring_keys),
         ],
         last_fills: vec![
-            Fill::new("large overwrites", 300, large_value),
-            Fill::new("small overwrites", 100, |_| {
+            Fill::at_most("large overwrites", 300, large_value),
+            Fill::at_most("small overwrites", 100, |_| {
                 Request::post("/v1/batch", json!({"writes": small_puts()}))
             }),
             Fill::until("no_space", "expiring keys", move |number| {
@@ -190,13 +210,11 @@ fn job_queue() -> Kind {
         options: &["--snapshot-keep=10"],
         create_groups: None,
         fills: vec![
-            Fill::new("sessions", 65_536, move |number| {
-                cancel(number).with_header("quorate-request", request_id(number))
-            }),
+            Fill::sessions(cancel),
             Fill::new("jobs", 9000, |_| add_job("/v1")),
-            Fill::idempotency_keys(cancel),
+            Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
         ],
-        last_fills: vec![Fill::new("jobs", 1000, |_| add_job("/v1"))],
+        last_fills: vec![Fill::at_most("jobs", 1000, |_| add_job("/v1"))],
         large_read: Request::post("/v1/query", Value::Null),
         watch: Some(Request::new(Method::GET, "/v1/feed?after=0")),
         write: add_job("/v1"),
@@ -208,25 +226,27 @@ fn job_queue() -> Kind {
 
 fn job_fleet() -> Kind {
     let queue = |number| format!("/v1/groups/{}", 1 + number % QUEUES);
-    let cancel = move |number| cancel_nothing(&queue(number));
+    // Consecutive requests go to one group, so that they share their flushes.
+    let cancel = move |number| cancel_nothing(&queue(number / 4000));
+    let add = move |number| add_job(&queue(number / 10_000));
     Kind {
         program: "job-fleet",
         options: FREQUENT_SNAPSHOTS,
         create_groups: Some(format!("group create 1-{QUEUES} --copies 3")),
         fills: vec![
-            Fill::new("jobs", 32_000, move |number| add_job(&queue(number))),
-            Fill::new("sessions", 65_536, move |number| {
-                cancel(number).with_header("quorate-request", request_id(number))
-            }),
-            Fill::idempotency_keys(cancel),
+            // A request id must name an index that its group has reached.
+            Fill::new("first jobs", QUEUES, move |number| add_job(&queue(number))),
+            Fill::new("jobs", 30_000, add),
+            Fill::sessions(cancel),
+            Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
         ],
-        last_fills: vec![Fill::until("no_space", "jobs", move |number| add_job(&queue(number % 16)))],
+        last_fills: vec![Fill::until("no_space", "jobs", move |number| add(30_000 + number))],
         large_read: Request::post("/v1/groups/1/query", Value::Null),
         watch: None,
         write: add_job("/v1/groups/1"),
         deletion: None,
         has_leases: false,
-        remedy: Remedy::Restart((2..=QUEUES).map(|id| format!("group remove {id}")).collect()),
+        remedy: Remedy::Run((2..=QUEUES).map(|id| format!("group remove {id}")).collect()),
     }
 }
 

@@ -19,11 +19,11 @@ use reqwest::Method;
 use tokio::net::TcpStream;
 
 use crate::cluster::{BUDGET_MIB, CAP_MIB, Cluster, Node, Usage, until};
-use crate::kinds::{Fill, Kind, KindName, Remedy, new_lease};
+use crate::kinds::{Fill, Kind, KindName, NoSpace, Remedy, new_lease};
 use crate::request::Request;
 
 /// Concurrent requests of a [`Fill`].
-const WRITERS: usize = 64;
+const WRITERS: usize = 128;
 
 /// Fill every limit at once, under a cap of memory
 #[derive(Parser)]
@@ -132,7 +132,14 @@ impl Run {
         let write = async || {
             while next.get() < fill.count && refusal.get().is_none() {
                 let number = next.replace(next.get() + 1);
-                let response = node.send(&(fill.request)(number)).await?;
+                let request = (fill.request)(number);
+                let response = until(async || {
+                    let response = node.send(&request).await?;
+                    let is_repeated = fill.no_space == NoSpace::Retry && response.code() == Some("no_space");
+                    ensure!(!is_repeated, "{} get {response}", fill.name);
+                    Ok(response)
+                })
+                .await?;
                 if response.error.is_some() {
                     _ = refusal.set(response);
                 }
@@ -141,21 +148,25 @@ impl Run {
         };
         try_join_all((0..WRITERS).map(|_| write())).await?;
         self.end_step(&format!("{}: {} requests", fill.name, next.get()));
+        self.print_limits().await?;
 
         let Some(refusal) = refusal.get() else {
             ensure!(fill.refusal.is_none(), "{} are never refused", fill.name);
             return Ok(());
         };
-        println!("    {refusal}");
+        println!("    refused with {}", refusal.code().unwrap_or_default());
         match refusal.code() {
+            Some("no_space") if fill.no_space == NoSpace::End => Ok(()),
             code if code != fill.refusal => bail!("{} get {refusal}", fill.name),
             Some("no_space") => self.await_alarm("no_memory").await,
-            _ => {
+            Some("too_many_idempotency_keys") => {
+                // In a batch, only the body of the write has the time.
                 let has_delay =
                     refusal.error.as_ref().is_some_and(|error| error.get("retry_after_ms").is_some());
                 ensure!(refusal.has_retry_after || has_delay, "the refusal of a key names no time");
                 self.await_alarm("near_limit").await
             }
+            _ => Ok(()),
         }
     }
 
@@ -163,7 +174,7 @@ impl Run {
     async fn await_alarm(&self, kind: &str) -> Result<()> {
         until(async || {
             for node in self.running_nodes() {
-                if node.metric(&format!("quorate_alarm{{kind=\"{kind}\"}}")).await? == 1 {
+                if node.has_alarm(kind).await? {
                     return Ok(());
                 }
             }
@@ -210,15 +221,20 @@ impl Run {
         match &self.kind.remedy {
             Remedy::None => {}
             Remedy::Delete(deletions) => self.fill(deletions).await?,
-            Remedy::Restart(lines) => {
+            Remedy::Run(lines) => {
                 for line in lines {
                     self.cluster.run(first, line).await?;
                 }
-                for node in &self.cluster.nodes {
-                    node.kill();
-                    self.cluster.start(node)?;
-                    node.succeed(&Request::new(Method::GET, "/readyz")).await?;
-                }
+            }
+        }
+
+        for node in &self.cluster.nodes {
+            let status = node.succeed(&Request::new(Method::GET, "/v1/status")).await?;
+            if node.has_alarm("no_memory").await? && status.body.contains("restart this node") {
+                println!("    node {} is restarted, as its alarm advises", node.id);
+                node.kill();
+                self.cluster.start(node)?;
+                node.succeed(&Request::new(Method::GET, "/readyz")).await?;
             }
         }
 
@@ -235,6 +251,18 @@ impl Run {
 
     fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         self.cluster.nodes.iter().filter(|node| node.is_running())
+    }
+
+    async fn print_limits(&self) -> Result<()> {
+        let node = &self.cluster.nodes[0];
+        let mut shares = Vec::new();
+        for limit in ["state_memory_bytes", "idempotency_bytes", "request_bytes"] {
+            let used = node.metric(&format!("quorate_limit_used{{limit=\"{limit}\"}}")).await?;
+            let max = node.metric(&format!("quorate_limit_max{{limit=\"{limit}\"}}")).await?;
+            shares.push(format!("{limit} {} of {} MiB", used >> 20, max.div_ceil(1 << 20)));
+        }
+        println!("    {}", shares.join(", "));
+        Ok(())
     }
 
     fn end_step(&self, name: &str) {
