@@ -39,7 +39,9 @@ pub(crate) struct Kind {
     pub(crate) create_groups: Option<String>,
     /// What all nodes receive.
     pub(crate) fills: Vec<Fill>,
-    /// What a stopped follower misses. Slow clients are connected during these.
+    /// What a stopped follower misses, so that it needs a snapshot.
+    pub(crate) missed_fills: Vec<Fill>,
+    /// What is sent after that, while slow clients are connected.
     pub(crate) last_fills: Vec<Fill>,
     pub(crate) large_read: Request,
     pub(crate) watch: Option<Request>,
@@ -124,6 +126,7 @@ fn server(options: &'static [&'static str], large_values: u64, early_transaction
         let ids = Vec::from_iter((0..BATCH).map(|write| request_id(number * BATCH + write)));
         Request::post("/v1/batch", json!({"writes": small_puts(), "requests": ids}))
     };
+    let small_batch = |_| Request::post("/v1/batch", json!({"writes": small_puts()}));
     let delete_prefix = |_| Request::post("/v1/delete-prefix", json!({"prefix": "expiring/"}));
     Kind {
         program: "quorate",
@@ -131,16 +134,14 @@ fn server(options: &'static [&'static str], large_values: u64, early_transaction
         create_groups: None,
         fills: vec![
             Fill::until("expired", "sessions", sessions),
-            Fill::idempotency_keys(|_| Request::post("/v1/batch", json!({"writes": small_puts()}))),
+            Fill::idempotency_keys(small_batch),
             Fill::new("large values", large_values, large_value),
             Fill::new("leases", 10_000, |_| new_lease()),
             Fill::new("expiring keys", early_transactions, expiring_keys),
         ],
+        missed_fills: vec![Fill::new("small overwrites", 10, small_batch)],
         last_fills: vec![
             Fill::at_most("large overwrites", 300, large_value),
-            Fill::at_most("small overwrites", 100, |_| {
-                Request::post("/v1/batch", json!({"writes": small_puts()}))
-            }),
             Fill::until("no_space", "expiring keys", move |number| {
                 expiring_keys(early_transactions + number)
             }),
@@ -188,6 +189,7 @@ fn tables() -> Kind {
             }),
             Fill::new("more values than memory", 18_000, put),
         ],
+        missed_fills: Vec::new(),
         // A leader keeps the entries for a stopped follower until they are larger than the state of their range.
         last_fills: vec![Fill::new("overwrites", 6000, move |number| put(number % 3000))],
         large_read: Request::new(Method::GET, "/kv/00000"),
@@ -214,7 +216,8 @@ fn job_queue() -> Kind {
             Fill::new("jobs", 9000, |_| add_job("/v1")),
             Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
         ],
-        last_fills: vec![Fill::at_most("jobs", 1000, |_| add_job("/v1"))],
+        missed_fills: vec![Fill { no_space: NoSpace::Retry, ..Fill::new("jobs", 500, |_| add_job("/v1")) }],
+        last_fills: vec![Fill::at_most("jobs", 500, |_| add_job("/v1"))],
         large_read: Request::post("/v1/query", Value::Null),
         watch: Some(Request::new(Method::GET, "/v1/feed?after=0")),
         write: add_job("/v1"),
@@ -240,7 +243,8 @@ fn job_fleet() -> Kind {
             Fill::sessions(cancel),
             Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
         ],
-        last_fills: vec![Fill::until("no_space", "jobs", move |number| add(30_000 + number))],
+        missed_fills: vec![Fill::until("no_space", "jobs", move |number| add(30_000 + number))],
+        last_fills: Vec::new(),
         large_read: Request::post("/v1/groups/1/query", Value::Null),
         watch: None,
         write: add_job("/v1/groups/1"),

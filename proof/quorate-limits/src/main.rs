@@ -87,6 +87,9 @@ impl Run {
             self.fill(fill).await?;
         }
         follower.kill();
+        for fill in &kind.missed_fills {
+            self.fill(fill).await?;
+        }
         for fill in &kind.last_fills {
             let _clients = self.connect_slow_clients().await?;
             self.fill(fill).await?;
