@@ -231,6 +231,23 @@ impl Run {
             }
         }
 
+        // An alarm may appear only when the keys have expired, because their memory then counts for a state without a size.
+        for node in &self.cluster.nodes {
+            let write = self.kind.write.clone().with_header("idempotency-key", format!("last-{}", node.id));
+            until(async || {
+                let response = node.send(&write).await?;
+                if response.error.is_some() {
+                    self.restart_if_advised().await?;
+                    bail!("after the remedies, {} gets {response}", write.path);
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn restart_if_advised(&self) -> Result<()> {
         for node in &self.cluster.nodes {
             let status = node.succeed(&Request::new(Method::GET, "/v1/status")).await?;
             if node.has_alarm("no_memory").await? && status.body.contains("restart this node") {
@@ -239,11 +256,6 @@ impl Run {
                 self.cluster.start(node)?;
                 node.succeed(&Request::new(Method::GET, "/readyz")).await?;
             }
-        }
-
-        for node in &self.cluster.nodes {
-            let write = self.kind.write.clone().with_header("idempotency-key", format!("last-{}", node.id));
-            node.succeed(&write).await?;
         }
         Ok(())
     }
