@@ -37,9 +37,20 @@ impl Buffer {
 
     fn share(self) -> MemoryShare {
         MemoryShare::one_in(match self {
-            Self::DiskKeys => 8,
-            Self::DiskReads | Self::DiskCache | Self::DiskChanges => 16,
-            Self::History | Self::Events => 32,
+            Self::DiskKeys | Self::DiskReads => 16,
+            Self::DiskCache | Self::DiskChanges | Self::History | Self::Events => 32,
         })
+    }
+}
+
+/// Lets the allocator return free memory to the system at once, if the budget of this process is small.
+///
+/// By default, mimalloc keeps free pages for several seconds. In that time, a busy node frees a third of the smallest budget.
+#[cfg(feature = "http")]
+pub(crate) fn configure_allocator() {
+    const SMALL_BUDGET_BYTES: usize = 1024 * 1024 * 1024;
+
+    if MemoryShare::one_in(1).bytes(usize::MAX) <= SMALL_BUDGET_BYTES {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
 }

@@ -115,6 +115,7 @@ impl Application for KeyValueApplication {
         builder: Builder,
         place: StatePlace,
     ) -> BoxFuture<'static, Result<Arc<dyn Hosted>, StartError>> {
+        crate::budget::configure_allocator();
         let builder = builder.application(self.name(), env!("CARGO_PKG_VERSION"));
         Box::pin(async move { Ok(Arc::new(KeyValueNode::start(builder, place).await?) as _) })
     }

@@ -49,7 +49,7 @@ impl Connections {
         let reserved = RESERVED.min(limit / 2);
         let served = limit
             .saturating_sub(reserved)
-            .min(MemoryShare::one_in(4).items(CONNECTIONS_MAX, CONNECTION_BYTES));
+            .min(MemoryShare::one_in(8).items(CONNECTIONS_MAX, CONNECTION_BYTES));
         Self { served, refused: (reserved / REFUSED_PART).max(1) }
     }
 }
@@ -61,7 +61,8 @@ mod tests {
     #[test]
     fn clients_get_what_is_left_after_the_log_and_the_members() {
         let within = |limit| (Connections::within(limit).served, Connections::within(limit).refused);
-        assert_eq!(within(usize::MAX), (CONNECTIONS_MAX, 128));
+        let by_memory = MemoryShare::one_in(8).items(CONNECTIONS_MAX, CONNECTION_BYTES);
+        assert_eq!(within(usize::MAX), (by_memory, 128));
         assert_eq!(within(1024), (512, 128));
         assert_eq!(within(100), (50, 12), "a tiny limit is shared");
         assert_eq!(within(0), (0, 1));

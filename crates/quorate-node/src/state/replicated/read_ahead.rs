@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::type_config::TypeConfigExt as _;
+use quorate_host::memory::MemoryShare;
 
 use crate::state::records::raft_types::{EntryPayload, NodeTypes};
 use crate::state::replicated::stores::CurrentStore;
@@ -25,8 +26,11 @@ const SLOW_BATCHES: u32 = 3;
 /// Number of batches that are then read ahead, besides the first. The one after them shows whether the disk is still slow.
 const BATCHES: u32 = 32;
 
-/// Number of threads that read.
+/// Number of threads that read, unless the memory is low.
 const READERS: usize = 16;
+
+/// Memory that a thread reserves, in bytes: its stack, and the pages that the allocator keeps for it.
+const READER_BYTES: usize = 8 * 1024 * 1024;
 
 /// Whether the state waits for the disk.
 #[derive(Debug, Default)]
@@ -51,7 +55,7 @@ impl ReadAhead {
         let is_last = slow >= SLOW_BATCHES.saturating_add(BATCHES);
         let slow = if is_last { SLOW_BATCHES.saturating_sub(1) } else { slow.saturating_add(1) };
         self.slow.store(slow, Ordering::Relaxed);
-        let length = batch.len().div_ceil(READERS);
+        let length = batch.len().div_ceil(MemoryShare::one_in(16).items(READERS, READER_BYTES));
         let readers = (0..batch.len()).step_by(length).map(|from| {
             let store = store.clone();
             let batch = batch.clone();
