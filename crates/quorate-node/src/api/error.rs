@@ -658,7 +658,7 @@ impl fmt::Display for Groups<'_> {
 
 fn replicas_text(count: u64, groups: &[u64], is_moving: bool) -> String {
     if count == 0 {
-        return "is still a member, because the moves of its replicas have used up the timeout; repeat this"
+        return "is still a member, because the moves of its replicas and the wait for its clients have used up the timeout; repeat this"
             .to_owned();
     }
     format!("holds replicas of {}; {}", Groups(count, groups), advice_for_replicas(is_moving))

@@ -29,9 +29,6 @@ use crate::state::records::quorums::{Quorums, Rule};
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::records::settings::ClusterCommand;
 
-/// Notices in a row without a response in time, after which a member is removed without its agreement.
-const LATE_NOTICES_MAX: u32 = 3;
-
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;
 /// Why the library did not write an entry.
@@ -87,7 +84,7 @@ impl MembershipChanger {
         let is_late = |_| self.leadership.redirect("it waits for the members that leave");
         if let Some(id) = timeout_at(deadline, self.give_notice(&view, &step)).await.map_err(is_late)? {
             return Err(self.leadership.redirect(format!(
-                "node {id} waits for its clients to leave, which may need a timeout of ten seconds"
+                "node {id} waits for its clients to leave: allow a longer timeout, or stop that node"
             )));
         }
         tracing::info!(?change, ?step, "changing the membership");
@@ -190,24 +187,13 @@ impl MembershipChanger {
         join_all(notices).await.into_iter().flatten().next()
     }
 
-    /// A response that is late once is no agreement, because the member may have clients and be busy with them.
-    async fn agrees_to_removal(&self, (id, member): (NodeId, &Member), others_leave: bool) -> bool {
+    /// A late response is no agreement, because the member may be busy with its clients. One that stays frozen soon counts as silent.
+    async fn agrees_to_removal(&self, to: (NodeId, &Member), others_leave: bool) -> bool {
         let timeouts = self.local.timeouts();
         let within = timeouts.election_min.min(timeouts.request / 4);
         // The transport would report a connection that is only slow as one that failed.
-        let asked = self.peers.ask::<calls::PrepareRemoval>((id, member), others_leave, within * 2);
-        let response = timeout(within, asked).await;
-
-        let mut late_counts = self.late_notices.lock();
-        let late_count = late_counts.remove(&id).unwrap_or(0) + 1;
-        match response {
-            Ok(response) => response.unwrap_or(true),
-            Err(_) if late_count >= LATE_NOTICES_MAX => true,
-            Err(_) => {
-                late_counts.insert(id, late_count);
-                false
-            }
-        }
+        let asked = self.peers.ask::<calls::PrepareRemoval>(to, others_leave, within * 2);
+        timeout(within, asked).await.is_ok_and(|response| response.unwrap_or(true))
     }
 
     /// Takes the leader's notice. Returns whether this node agrees to be removed now.

@@ -19,8 +19,8 @@ use crate::state::application::command::{ApplyReply, decode};
 const CHUNK_BYTES: usize = 1000;
 
 /// A chunk takes this many records nevertheless, so that they share its overhead. It stays within the size in bytes.
-const CHUNK_KEYS_MIN: u64 = 8;
-const CHUNK_BYTES_MAX: usize = 40 * 1024;
+const CHUNK_KEYS_MIN: u64 = 12;
+const CHUNK_BYTES_MAX: usize = 56 * 1024;
 
 /// The memory of a chunk beside its records, and that of an entry of the index, in bytes. `tests/memory.rs` measures their sum.
 const CHUNK_OVERHEAD_BYTES: u64 = 112;
