@@ -14,8 +14,8 @@ use crate::names::{address, builder};
 const SECOND: Duration = Duration::from_secs(1);
 const MIB: u64 = 1 << 20;
 
-/// Its share for keys holds about 140 of them.
-const SMALL_MEMORY: u64 = MIB;
+/// Holds about 140 keys.
+const SMALL_SHARE: u64 = MIB / 8;
 const RESPONSE_BYTES: usize = 850;
 
 /// Pretends to take memory, and reports that if it `HAS_SIZE`.
@@ -171,6 +171,14 @@ fn with_memory(kind: Kind, bytes: u64) -> Cluster {
     Cluster::start(kind, |_, builder| builder.memory_bytes_max(bytes))
 }
 
+/// The memory of a node whose keys have this share.
+fn memory_for_keys(kind: Kind, share: u64) -> u64 {
+    match kind {
+        Kind::Node => 8 * share,
+        Kind::Fleet => 16 * share,
+    }
+}
+
 #[test]
 fn a_full_state_refuses_only_growth() {
     for kind in KINDS {
@@ -204,7 +212,7 @@ fn an_expired_key_is_no_retry() {
 #[test]
 fn a_shorter_retention_frees_the_keys_of_an_idle_group() {
     for kind in KINDS {
-        let cluster = with_memory(kind, SMALL_MEMORY);
+        let cluster = with_memory(kind, memory_for_keys(kind, SMALL_SHARE));
         assert_eq!(cluster.send_keys(0..110), 110);
         cluster.pass(2);
         assert!(cluster.alarm(3, AlarmKind::NearLimit).is_some());
@@ -234,7 +242,7 @@ fn a_state_without_a_size_is_judged_by_the_process_of_each_voter() {
 #[test]
 fn full_keys_refuse_only_new_keys_and_a_shorter_retention_makes_room() {
     for kind in KINDS {
-        let cluster = with_memory(kind, SMALL_MEMORY);
+        let cluster = with_memory(kind, memory_for_keys(kind, SMALL_SHARE));
         let accepted = cluster.send_keys(0..200) as u64;
         assert!((135..145).contains(&accepted), "{accepted}");
         let Err(NotAccepted::KeysFull { retry_after }) = cluster.send(Some(200), Command::Add(0)) else {
@@ -254,7 +262,7 @@ fn full_keys_refuse_only_new_keys_and_a_shorter_retention_makes_room() {
 #[test]
 fn a_voter_with_less_memory_stops_new_keys() {
     for kind in KINDS {
-        let memory = |id| if id == 3 { SMALL_MEMORY } else { 1000 * MIB };
+        let memory = |id| if id == 3 { memory_for_keys(kind, SMALL_SHARE) } else { 1000 * MIB };
         let cluster: Cluster = Cluster::start(kind, |id, builder| builder.memory_bytes_max(memory(id)));
         let accepted = cluster.send_keys(0..300);
         assert!((170..210).contains(&accepted), "{accepted}");
@@ -269,7 +277,7 @@ fn a_voter_with_less_memory_stops_new_keys() {
 fn a_rate_that_cannot_last_raises_an_alarm_within_a_minute_with_a_retention_that_fits() {
     for kind in KINDS {
         // The keys would fill their share in about 90 s.
-        let cluster = with_memory(kind, 6 * MIB);
+        let cluster = with_memory(kind, memory_for_keys(kind, 6 * SMALL_SHARE));
         assert_eq!(cluster.send_keys(0..50), 50);
         for _ in 0..10 {
             cluster.pass(5);
@@ -291,7 +299,7 @@ fn a_rate_that_cannot_last_raises_an_alarm_within_a_minute_with_a_retention_that
 #[test]
 fn a_longer_retention_keeps_the_keys_of_an_idle_group() {
     for kind in KINDS {
-        let cluster = with_memory(kind, SMALL_MEMORY);
+        let cluster = with_memory(kind, memory_for_keys(kind, SMALL_SHARE));
         cluster.set_retention(10 * SECOND).unwrap();
         cluster.pass(1);
         assert_eq!(cluster.send(Some(1), Command::Renew), Ok(1));
@@ -316,7 +324,7 @@ fn a_retention_needs_whole_seconds_and_cluster_version_6() {
 #[test]
 fn the_replay_of_old_keys_is_no_rate() {
     let program =
-        Program::new(Store::<true>::default).options(|_, builder| builder.memory_bytes_max(SMALL_MEMORY));
+        Program::new(Store::<true>::default).options(|_, builder| builder.memory_bytes_max(8 * SMALL_SHARE));
     let mut cluster = TestCluster::start(1, 1, program);
     let key = IdempotencyKey::new(None, "batch").unwrap();
     cluster.run(1, async |node| node.propose_many_with_key(key, vec![Command::Renew; 110]).await).unwrap();

@@ -98,8 +98,12 @@ pub(crate) struct GroupLimits {
     pub(crate) learner_lag: u64,
 }
 
+/// Default maximum number of proposals in flight, and of their bytes if the memory allows.
+const PROPOSALS_MAX: usize = 16_384;
+const PROPOSALS_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 fn default_in_flight_bytes() -> usize {
-    MemoryShare::one_in(16).bytes(64 * 1024 * 1024)
+    MemoryShare::one_in(16).bytes(PROPOSALS_BYTES_MAX)
 }
 
 impl Builder {
@@ -125,7 +129,7 @@ impl Builder {
             },
             limits: GroupLimits {
                 command_bytes: 2 * 1024 * 1024,
-                in_flight: 16_384,
+                in_flight: PROPOSALS_MAX,
                 in_flight_bytes: default_in_flight_bytes(),
                 learner_lag: 1_000,
             },

@@ -623,9 +623,9 @@ mod tests {
     fn settings_of_a_later_version_stop_the_node() {
         let replicated = used();
         let command = ClusterCommand::Settings(settings()).encode().unwrap();
-        let later = LogCommand { envelope: 130, ..command };
+        let later = LogCommand { envelope: 131, ..command };
         let error = apply(&replicated, entry(6, EntryPayload::Normal(later))).unwrap_err().to_string();
-        assert!(error.contains("log entry 6") && error.contains("format 130"), "{error}");
+        assert!(error.contains("log entry 6") && error.contains("format 131"), "{error}");
         assert!(apply(&replicated, add(7, 1)).is_err());
     }
 

@@ -21,6 +21,9 @@ use crate::state::application::erased::UntypedStateMachine;
 /// Share of the memory for the states, their second copies and the sessions, in percent.
 const STATES_PERCENT: u64 = 50;
 
+/// The same for the part of a state on disk that is in memory. The caches of its storage engine need the rest.
+const DISK_STATE_PERCENT: u64 = 25;
+
 /// Share of the memory for the whole process without its keys, if a state reports no size, in percent. Any part of that may be the state,
 /// which a snapshot doubles.
 const UNSIZED_PERCENT: u64 = 40;
@@ -74,18 +77,34 @@ pub(crate) struct Memory {
     limit: Option<u64>,
     /// The state of the main group. `None` in a fleet, whose driver records the states of its groups.
     application: Option<Arc<dyn UntypedStateMachine>>,
+    states_percent: u64,
     usage: Mutex<MemoryUsage>,
     pub(crate) keys: KeyMemory,
 }
 
 impl Memory {
-    pub(crate) fn of_main_group(limit: Option<u64>, application: Arc<dyn UntypedStateMachine>) -> Self {
-        Self { application: Some(application), ..Self::of_fleet(limit) }
+    pub(crate) fn of_main_group(
+        limit: Option<u64>,
+        application: Arc<dyn UntypedStateMachine>,
+        is_on_disk: bool,
+    ) -> Self {
+        Self {
+            application: Some(application),
+            states_percent: if is_on_disk { DISK_STATE_PERCENT } else { STATES_PERCENT },
+            keys: KeyMemory::of_main_group(limit),
+            ..Self::of_fleet(limit)
+        }
     }
 
     pub(crate) fn of_fleet(limit: Option<u64>) -> Self {
         let usage = MemoryUsage { states: Some(StatesUsage::default()), ..MemoryUsage::default() };
-        Self { limit, application: None, usage: Mutex::new(usage), keys: KeyMemory::new(limit) }
+        Self {
+            limit,
+            application: None,
+            states_percent: STATES_PERCENT,
+            usage: Mutex::new(usage),
+            keys: KeyMemory::of_fleet(limit),
+        }
     }
 
     pub(crate) fn has_limit(&self) -> bool {
@@ -177,9 +196,13 @@ impl Memory {
         match usage.states {
             Some(StatesUsage { total, copies }) => {
                 let used = total.saturating_add(copies).saturating_add(usage.session_bytes);
-                (used, STATES_PERCENT, STATES_ADVICE)
+                (used, self.states_percent, STATES_ADVICE)
             }
-            None => (usage.process_bytes.saturating_sub(self.keys.bytes()), UNSIZED_PERCENT, UNSIZED_ADVICE),
+            None => {
+                // The allocator keeps the memory of expired keys. If that counted, a shorter retention would stop all commands.
+                let used = usage.process_bytes.saturating_sub(self.keys.peak_bytes());
+                (used, UNSIZED_PERCENT, UNSIZED_ADVICE)
+            }
         }
     }
 
@@ -238,7 +261,9 @@ mod tests {
         assert!(!memory(None, 400).is_full());
         let memory = memory(None, 450);
         assert!(memory.alarm().unwrap().contains("reports no size"));
-        memory.keys.record(20, 30);
-        assert!(!memory.is_full());
+        for (kept, expired) in [(20, 30), (0, 0)] {
+            memory.keys.record(kept, expired);
+            assert!(!memory.is_full());
+        }
     }
 }

@@ -182,7 +182,7 @@ impl Space {
         let memory_limit = options.memory_bytes_max.or(options.host.memory_limit());
         let memory = match options.has_groups {
             true => Memory::of_fleet(memory_limit),
-            false => Memory::of_main_group(memory_limit, application),
+            false => Memory::of_main_group(memory_limit, application, snapshots.is_on_disk()),
         };
         let space = Self {
             memory,

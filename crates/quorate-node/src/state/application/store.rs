@@ -184,8 +184,24 @@ impl Write for UntilClosed<'_, dyn Write + '_> {
     }
 }
 
-/// Stores the Raft metadata of a new store, and reads it back. Blocks.
+/// Rows in one transaction of [`store_first_rows`]. Most of them are about 1 KiB of idempotency keys.
+const FIRST_ROWS_PART: usize = 256;
+
+/// Stores the Raft metadata of a new store, and reads its first part back. Blocks.
+///
+/// A storage engine copies the rows of a transaction several times, so it gets them in parts. A crash between two parts does no harm,
+/// because the store is not marked as complete yet.
 pub(crate) fn store_first_rows(store: &dyn StateStore, changes: RaftMetadataChanges) -> io::Result<()> {
+    let mut rest = changes.into_iter();
+    store_and_check(store, rest.by_ref().take(FIRST_ROWS_PART).collect())?;
+    while rest.len() > 0 {
+        let part = rest.by_ref().take(FIRST_ROWS_PART).collect();
+        call(|| store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(part))))?;
+    }
+    Ok(())
+}
+
+fn store_and_check(store: &dyn StateStore, changes: RaftMetadataChanges) -> io::Result<()> {
     let mut expected: Vec<_> =
         changes.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect();
     call(|| store.apply(Box::new(move |_: ApplyCommand<'_>| Ok(changes))))?;

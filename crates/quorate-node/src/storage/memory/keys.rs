@@ -18,6 +18,9 @@ use crate::state::records::idempotency::IdempotencyTable;
 /// The keys get one of this many parts of the memory. They exist twice while a snapshot is installed.
 const SHARE_PARTS: u64 = 8;
 
+/// The same in a fleet. The snapshot of a group has its keys in one piece, so a backup or a transfer copies them up to three times.
+const FLEET_SHARE_PARTS: u64 = 16;
+
 /// Their memory on a system that does not tell its limit, in bytes.
 const UNKNOWN_LIMIT_BYTES: u64 = 512 << 20;
 
@@ -49,6 +52,8 @@ struct KeyCounts {
     limit: u64,
     kept: u64,
     expired: u64,
+    /// The greatest sum of these two so far.
+    peak: u64,
     sampled: Option<Instant>,
     /// The number of samples whose rate was too high, and the highest of these rates in bytes per second.
     high_samples: u32,
@@ -64,8 +69,16 @@ pub(crate) struct KeyRoom {
 }
 
 impl KeyMemory {
-    pub(super) fn new(memory_limit: Option<u64>) -> Self {
-        let share = memory_limit.map_or(UNKNOWN_LIMIT_BYTES, |bytes| bytes / SHARE_PARTS);
+    pub(super) fn of_main_group(memory_limit: Option<u64>) -> Self {
+        Self::new(memory_limit, SHARE_PARTS)
+    }
+
+    pub(super) fn of_fleet(memory_limit: Option<u64>) -> Self {
+        Self::new(memory_limit, FLEET_SHARE_PARTS)
+    }
+
+    fn new(memory_limit: Option<u64>, parts: u64) -> Self {
+        let share = memory_limit.map_or(UNKNOWN_LIMIT_BYTES, |bytes| bytes / parts);
         Self { share, counts: Mutex::new(KeyCounts { limit: share, ..KeyCounts::default() }) }
     }
 
@@ -83,6 +96,10 @@ impl KeyMemory {
         counts.kept + counts.expired
     }
 
+    pub(super) fn peak_bytes(&self) -> u64 {
+        self.counts.lock().peak
+    }
+
     /// See [`OVERFULL_PARTS`].
     pub(crate) fn is_overfull(&self) -> bool {
         self.counts.lock().kept > self.share + self.share / OVERFULL_PARTS
@@ -93,6 +110,7 @@ impl KeyMemory {
         let mut counts = self.counts.lock();
         counts.kept = kept;
         counts.expired = expired;
+        counts.peak = counts.peak.max(kept + expired);
     }
 
     /// Measures the rate of new keys, if that is due. `bytes_within` returns the memory of the keys that are at most that old.
