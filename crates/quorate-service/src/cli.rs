@@ -104,7 +104,7 @@ pub enum Command {
     Member(admin::MemberCommand),
     /// Transfer leadership to another voter
     TransferLeader(admin::IdArgs),
-    /// Show for how long the cluster keeps idempotency keys, or change that
+    /// Show or change the time for which the cluster remembers an idempotency key
     KeyRetention(admin::KeyRetentionArgs),
     /// Take a snapshot on the node at --server
     Snapshot,

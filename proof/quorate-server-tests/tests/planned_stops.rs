@@ -184,7 +184,7 @@ fn a_short_pause_of_the_leaving_member_is_no_agreement() {
 
 #[test]
 fn clients_that_move_to_another_leaving_member_do_not_add_a_delay() {
-    let cluster = Cluster::of(&[""; 3]);
+    let cluster = Cluster::of(&[""; 5]);
     let later_client = async {
         sleep(4 * SECOND).await;
         for _ in 0..60 {
@@ -192,7 +192,7 @@ fn clients_that_move_to_another_leaving_member_do_not_add_a_delay() {
             sleep(SECOND / 10).await;
         }
     };
-    let change = exchange(1, "POST /v1/admin/change-membership", JSON, r#"{"voters":[1]}"#);
+    let change = exchange(1, "POST /v1/admin/change-membership", JSON, r#"{"voters":[1,4,5]}"#);
     let both = async { tokio::join!(biased; later_client, change).1.unwrap() };
     let response = Load { nodes: &[2], ..UNCHECKED }.during(&cluster, both);
     assert!(is_ok(&response), "{response}");

@@ -162,7 +162,7 @@ mod tests {
         let (_, lists) = help.split_once("Commands:\n").unwrap();
         let (lists, rest) = lists.split_once("Options:").unwrap();
         let words: Vec<_> = lists.lines().filter_map(|line| line.split_whitespace().next()).collect();
-        let expected = "submit Nodes serve init join status member transfer-leader verify Backups snapshot backup restore inspect \
+        let expected = "submit Nodes serve init join status member transfer-leader key-retention verify Backups snapshot backup restore inspect \
                         recover replay Access: token tls Tools: completions drill";
         assert_eq!(words.join(" "), expected, "{help}");
         for text in ["--server", "See the guide.", "QUORATE_LOG", "Exit codes:"] {
