@@ -86,7 +86,7 @@ impl KindName {
     pub(crate) fn kind(self) -> Kind {
         match self {
             Self::Memory => server(&["--snapshot-keep=10"], 16, 600),
-            Self::Disk => server(&["--state=disk"], 280, 1500),
+            Self::Disk => server(&["--state=disk"], 280, 700),
             Self::Tables => tables(),
             Self::Service => job_queue(),
             Self::Fleet => job_fleet(),
