@@ -82,6 +82,7 @@ fn draw_in_memory(seed: u64, is_large: bool) -> Acts {
     let mut tickets = SeededRng::of(seed, 0, 2);
     let mut retention = SeededRng::of(seed, 0, 9);
     if retention.chance(1, 6) {
+        draw.add(Verb::Check, &[]);
         draw.add(Verb::Retention, &[1 + retention.below(size), 1 + retention.below(groups)]);
     }
     for _ in 0..3 + draw.random.below(3) {
