@@ -625,11 +625,11 @@ pub enum MembershipError {
         cause: String,
     },
     /// The node of a [fleet](crate::fleet) holds replicas, so it stays a member.
-    #[error("refused: node {id} {}", replicas_text(*count, groups, *is_moving))]
+    #[error("refused: node {id} holds replicas of {}; {}", Groups(*count, groups), advice_for_replicas(*is_moving))]
     HasReplicas {
         /// The node.
         id: NodeId,
-        /// Number of groups that keep it from leaving. Zero if the timeout has ended between their moves and the removal.
+        /// Number of groups that keep it from leaving.
         count: u64,
         /// Up to 20 of them.
         groups: Vec<u64>,
@@ -654,14 +654,6 @@ impl fmt::Display for Groups<'_> {
             _ => write!(f, "{count} groups ({ids})"),
         }
     }
-}
-
-fn replicas_text(count: u64, groups: &[u64], is_moving: bool) -> String {
-    if count == 0 {
-        return "is still a member, because the moves of its replicas and the wait for its clients have used up the timeout; repeat this"
-            .to_owned();
-    }
-    format!("holds replicas of {}; {}", Groups(count, groups), advice_for_replicas(is_moving))
 }
 
 fn advice_for_replicas(is_moving: bool) -> &'static str {
