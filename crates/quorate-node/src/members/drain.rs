@@ -34,9 +34,8 @@ impl MembershipChanger {
         change: &MembershipChange,
         step: Option<&MembershipStep>,
     ) -> Result<Changed, RaftWriteError> {
-        let (Some(placements), fleet) = (self.local.placements(), self.local.fleet()) else {
-            return Ok(Ok(()));
-        };
+        let Some(placements) = self.local.placements() else { return Ok(Ok(())) };
+        let fleet = self.local.fleet();
         let mut leaving = view.leaving(step);
         let (from, successor) = match change {
             MembershipChange::Promote { id } => {

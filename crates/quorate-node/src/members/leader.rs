@@ -70,7 +70,10 @@ impl MembershipChanger {
             return Ok(Err(refusal));
         }
         let drained = self.await_moves(deadline, self.drain(&view, &change, step.as_ref())).await?;
-        let (Ok(()), Some(step)) = (&drained, step) else { return Ok(drained) };
+        if drained.is_err() {
+            return Ok(drained);
+        }
+        let Some(step) = step else { return Ok(Ok(())) };
         if timeout_at(deadline, self.leaves_to_successor(&step)).await.unwrap_or(true) {
             return Err(self.leadership.redirect("it transfers leadership before it is removed"));
         }
@@ -209,7 +212,8 @@ impl MembershipChanger {
     /// have expired still acknowledge entries on their old connections. The core lets a removed leader stay until it can be replaced,
     /// but the members refuse a removed node. The voters are asked now, because one that has just died still counts as live.
     async fn check_successor(&self, step: &MembershipStep, presumed: &BTreeSet<NodeId>) -> Changed {
-        let (MembershipStep::Voters(rule), leader) = (step, self.local.id()) else { return Ok(()) };
+        let MembershipStep::Voters(rule) = step else { return Ok(()) };
+        let leader = self.local.id();
         if rule.voters().contains(&leader) {
             return Ok(());
         }
@@ -300,7 +304,8 @@ impl MembershipChanger {
             return self.write(ClusterCommand::RaiseVersion(version)).await;
         }
 
-        let (members, within) = (self.local.state().members(), self.local.timeouts().election_max);
+        let members = self.local.state().members();
+        let within = self.local.timeouts().election_max;
         let checks = members.membership.nodes().map(async |(id, member)| {
             let reads = match *id == self.local.id() {
                 true => Ok(ClusterVersion::NEWEST),

@@ -139,7 +139,8 @@ impl VersionRaiser {
     }
 
     async fn survey(&self) -> VersionReports {
-        let (members, within) = (self.local.state().members(), self.local.timeouts().election_max);
+        let members = self.local.state().members();
+        let within = self.local.timeouts().election_max;
         let others = members.membership.nodes().filter(|(id, _)| **id != self.local.id());
         let asked = others.map(async |(id, member)| {
             let reply = self.peers.ask::<calls::Report>((*id, member), (), within).await.ok()?;
