@@ -257,6 +257,9 @@ verbs! {
     // The leader of a healthy cluster crashes or freezes, each other node gets a write and a read, a server also a watch for that write,
     // and the former leader runs again. Options: `proxies-down=600ms`, `idempotency-keys`.
     Failover "failover crash|freeze [proxies-down=<0..1000>ms] [idempotency-keys]" ONE_GROUP,
+    // After `heal` and a check, a member of a healthy cluster is stopped and started again, removed, or replaced. Its clients are behind a
+    // load balancer that checks `/readyz` at this interval. `service-fleet` has only `by=signal`.
+    PlannedStop "planned-stop <target> by=signal|removal|replacement check=<50..6000>ms" SERVICES,
 
     // --- Only the key-value server.
 

@@ -63,6 +63,8 @@ pub(crate) enum Promise {
     Frees,
     /// Fleet: a call sees a group after its removal, or a new group has the state of an old one.
     Fresh,
+    /// Servers and services: in `planned-stop`, a request that was sent gets an error or no response.
+    Graceful,
     /// Servers and services: a member accepts a write with a revoked token, or without a token although its cluster or its backup has one.
     Guards,
     /// Servers and services on a half-broken network: writes commit in three terms beside a preferred voter that is in no working quorum,

@@ -23,6 +23,7 @@ pub(crate) mod notebook;
 mod observe;
 mod operate;
 mod overload;
+mod planned_stop;
 mod play;
 mod processes;
 mod progress;
@@ -57,6 +58,7 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("progress: nodes that committed beside a fault", 2),
     ("progress: nodes that explained a stall", 1),
     ("repairs", 2),
+    ("requests during planned stops", 100),
     ("snapshots sent by a leader with its state on disk", 2),
     ("states that a verification confirmed", 20),
     ("transactions with an effect", 10),

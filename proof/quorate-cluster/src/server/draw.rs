@@ -327,6 +327,9 @@ pub(crate) fn draw(workload: Workload, seed: u64) -> Acts {
     if is_rich && is_one_group && nodes > 2 {
         draft.half_break(&mut network, nodes);
     }
+    if is_rich && nodes > 2 {
+        draft.add_planned_stop(&mut SeededRng::of(seed, 0, 4), nodes, is_one_group);
+    }
     draft.acts.retain(|act| workload.verbs().any(|verb| verb == act.verb));
     Acts(draft.acts)
 }
@@ -569,6 +572,21 @@ impl Draft {
         }
         if rng.chance(1, 6) || self.acts.iter().any(|act| act.verb == Verb::Lookups) {
             self.acts.insert(0, Act::new(Verb::Names, &[rng.below(2)]));
+        }
+    }
+
+    /// Adds a planned stop. A restart comes first, while the cluster is whole. A member leaves only at the end, so that the other acts
+    /// still fit their machines.
+    fn add_planned_stop(&mut self, rng: &mut SeededRng, nodes: u8, can_change_members: bool) {
+        let target = if rng.chance(1, 2) { 0 } else { 1 + rng.below(nodes.into()) };
+        let check_ms = rng.pick(&[100, 1000, 2000, 6000]).copied().unwrap_or(1000);
+        if rng.chance(1, 6) {
+            let formed = self.acts.iter().position(|act| act.verb == Verb::Form).unwrap_or(0) + 1;
+            self.acts.insert(formed, Act::new(Verb::PlannedStop, &[target, 1, check_ms]));
+        }
+        if rng.chance(1, 3) {
+            let by = if can_change_members { 1 + rng.below(3) } else { 1 };
+            self.acts.push(Act::new(Verb::PlannedStop, &[target, by, check_ms]));
         }
     }
 

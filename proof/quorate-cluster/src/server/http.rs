@@ -82,6 +82,11 @@ impl Request {
         Self { address, text, within }
     }
 
+    /// The same request on a connection that stays open.
+    pub(crate) fn keep_alive(self) -> Self {
+        Self { text: self.text.replacen("connection: close\r\n", "", 1), ..self }
+    }
+
     /// Requests a stream. Version 1.0 of HTTP has no chunks.
     pub(crate) fn stream(address: SocketAddr, path: &str, headers: &str, within: Duration) -> Self {
         let text =

@@ -109,7 +109,7 @@ pub(crate) async fn open(request: &Request) -> Option<Box<dyn Duplex>> {
     (status == *STREAM_BEGINS).then_some(stream)
 }
 
-async fn connect(request: &Request) -> io::Result<Box<dyn Duplex>> {
+pub(crate) async fn connect(request: &Request) -> io::Result<Box<dyn Duplex>> {
     let connecting = Host::default().connector().connect(request.address.to_string());
     Ok(timeout(request.within, connecting).await??.stream)
 }

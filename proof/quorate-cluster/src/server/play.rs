@@ -190,6 +190,7 @@ impl World {
             }
             Verb::ReplaceUnknown => self.replace(UNKNOWN_ID, None, number).map(|_| true),
             Verb::Remove => self.remove(number),
+            Verb::PlannedStop => self.stop_as_planned(act),
             Verb::Transfer => {
                 let (id, servers) = (self.machine(number).id.to_string(), self.awake());
                 Ok(!servers.is_empty() && self.command(&["transfer-leader", &id], &servers)?.is_ok())
