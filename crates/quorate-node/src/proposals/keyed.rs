@@ -51,7 +51,8 @@ impl Proposals {
         if command.keyed().is_none() {
             return Ok(());
         }
-        let (state, memory) = (self.local.state(), &self.space.memory);
+        let state = self.local.state();
+        let memory = &self.space.memory;
         let room =
             KeyRoom { bytes_max: memory.keys.bytes_max(), may_grow: memory.voters_have_room_for_keys() };
         Ok(room.check(&state.keys(), command, &*state.application)?)

@@ -158,10 +158,8 @@ impl IdempotencyTable {
     /// Only the leader asks, before the append: the size of a response may differ between programs, and the memory between members.
     /// So neither may decide what is applied.
     pub(crate) fn check_room(&self, command: &LogCommand, bytes_max: u64) -> Result<(), NotAccepted> {
-        let (Some(KeyedCommand { terms, request, .. }), Some(now)) = (command.keyed(), command.stamp())
-        else {
-            return Ok(());
-        };
+        let Some(KeyedCommand { terms, request, .. }) = command.keyed() else { return Ok(()) };
+        let Some(now) = command.stamp() else { return Ok(()) };
         let retention = self.retention_with(terms.map(|terms| terms.retention));
         let oldest_kept = retention.oldest_kept(now);
         let (own, all) =
@@ -205,7 +203,8 @@ impl IdempotencyTable {
         let oldest_kept = self.retention().oldest_kept(now);
         let is_expired = |record: &KeyRecord<'_>| record.time < oldest_kept;
 
-        let (table, id) = (self.used(), KeyId::of(&request));
+        let table = self.used();
+        let id = KeyId::of(&request);
         match table.log.find(id, request.client) {
             Some(first) if !is_expired(&first.record) => {
                 let reply = reply_to_retry(&first, &request);

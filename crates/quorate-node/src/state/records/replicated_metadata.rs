@@ -115,7 +115,10 @@ impl LogCommand {
 
     /// The timestamp of such an entry, and its retention.
     pub(crate) fn key_expiry(&self) -> Option<(Time, Option<KeyRetention>)> {
-        let now = self.stamp().filter(|_| self.envelope == ENVELOPE_KEY_EXPIRY)?;
+        if self.envelope != ENVELOPE_KEY_EXPIRY {
+            return None;
+        }
+        let now = self.stamp()?;
         Some((now, decode(self.payload.get(STAMP_BYTES..)?).ok()))
     }
 
@@ -132,7 +135,8 @@ impl LogCommand {
 
     /// The timestamp, unless it serves only an idempotency key. A program that adds a clock later must not see that one in a replay.
     pub(crate) fn application_stamp(&self) -> Option<Time> {
-        self.stamp().filter(|_| self.keyed().is_none_or(|keyed| keyed.request.needs_time))
+        let serves_only_key = self.keyed().is_some_and(|keyed| !keyed.request.needs_time);
+        if serves_only_key { None } else { self.stamp() }
     }
 
     pub(crate) fn is_wake(&self) -> bool {

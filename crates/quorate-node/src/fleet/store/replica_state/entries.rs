@@ -135,7 +135,9 @@ impl<'a> Change<'a> {
         // The entries of timers need no session: they do only what is due, so a second copy does no harm.
         if let Some((now, retention)) = command.key_expiry() {
             let keys = &mut header.extras.get_or_insert_default().keys;
-            if let (Some(keys), Some(retention)) = (keys.as_mut(), retention) {
+            if let Some(keys) = keys.as_mut()
+                && let Some(retention) = retention
+            {
                 keys.set_retention(retention);
             }
             keys.take_if(|keys| keys.drop_expired(now));

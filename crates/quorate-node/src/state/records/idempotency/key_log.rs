@@ -149,10 +149,12 @@ impl<'a> StoredKey<'a> {
 
 impl Chunk {
     pub(super) fn keys(&self) -> impl Iterator<Item = StoredKey<'_>> {
-        let (mut rest, mut before) = (&self.bytes[..], self.before);
+        let mut rest = &self.bytes[..];
+        let mut before = self.before;
         std::iter::from_fn(move || {
             let (key, after) = StoredKey::split(rest, before, before == self.before).ok()?;
-            (rest, before) = (after, before + key.usage);
+            rest = after;
+            before = before + key.usage;
             Some(key)
         })
     }
@@ -202,7 +204,9 @@ impl KeyLog {
         test: impl Fn(&KeyRecord<'_>) -> bool,
     ) -> Option<(Option<u64>, KeyUsage)> {
         let oldest = self.oldest().filter(|oldest| test(&oldest.record))?;
-        let (entry, client, usage) = (oldest.index_entry(), oldest.record.client, oldest.usage);
+        let entry = oldest.index_entry();
+        let client = oldest.record.client;
+        let usage = oldest.usage;
         self.index.remove(&entry);
         self.removed = self.removed + usage;
 
