@@ -177,9 +177,8 @@ mod request_id_serde {
 /// Holds up to 65,536 sessions and 64 MiB of responses. A restored table is equal to the one that was stored, so it can
 /// be a field of the state in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "serde", serde(into = "Stored<R>", from = "Stored<R>"))]
-#[cfg_attr(feature = "serde", serde(bound(serialize = "R: Clone + serde::Serialize")))]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(from = "Stored<Vec<(u64, u32, Session<R>)>>"))]
 pub struct Sessions<R> {
     sessions: BTreeMap<(u64, u32), Session<R>>,
     /// The index of the last entry that applied a request of a removed session.
@@ -210,11 +209,15 @@ struct SessionLimits {
 /// The stored form of a table. Formats such as JSON have no maps whose keys are pairs.
 #[cfg(feature = "serde")]
 #[derive(serde::Serialize, serde::Deserialize)]
-struct Stored<R> {
-    sessions: Vec<(u64, u32, Session<R>)>,
+struct Stored<List> {
+    sessions: List,
     removed: u64,
     limits: SessionLimits,
 }
+
+/// Writes the list of a [`Stored`] table without a copy of it, which would take several MiB at each snapshot.
+#[cfg(feature = "serde")]
+struct SessionList<'a, R>(&'a BTreeMap<(u64, u32), Session<R>>);
 
 /// What to do with a request.
 #[derive(Debug)]
@@ -409,17 +412,23 @@ impl<R> New<'_, R> {
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<Sessions<R>> for Stored<R> {
-    fn from(table: Sessions<R>) -> Self {
-        let sessions =
-            table.sessions.into_iter().map(|((client, session), latest)| (client, session, latest));
-        Self { sessions: sessions.collect(), removed: table.removed, limits: table.limits }
+impl<R: serde::Serialize> serde::Serialize for Sessions<R> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let sessions = SessionList(&self.sessions);
+        Stored { sessions, removed: self.removed, limits: self.limits }.serialize(serializer)
     }
 }
 
 #[cfg(feature = "serde")]
-impl<R> From<Stored<R>> for Sessions<R> {
-    fn from(Stored { sessions, removed, limits }: Stored<R>) -> Self {
+impl<R: serde::Serialize> serde::Serialize for SessionList<'_, R> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().map(|((client, session), latest)| (client, session, latest)))
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<R> From<Stored<Vec<(u64, u32, Session<R>)>>> for Sessions<R> {
+    fn from(Stored { sessions, removed, limits }: Stored<Vec<(u64, u32, Session<R>)>>) -> Self {
         let sessions: BTreeMap<_, _> =
             sessions.into_iter().map(|(client, session, latest)| ((client, session), latest)).collect();
         let bytes = sessions.values().fold(0_usize, |sum, session| sum.saturating_add(session.bytes));
