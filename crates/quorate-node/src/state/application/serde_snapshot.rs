@@ -10,6 +10,7 @@ mod borrowing;
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use quorate_codec::is_dropped;
@@ -30,6 +31,9 @@ const ALL_FIELDS: &[&str] = &[""];
 pub(crate) type Scratch =
     dyn Fn(&mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<[Box<dyn Read>; 2]> + Send + Sync;
 
+/// Owns a state, and writes it in an encoding.
+type Encoder<'a> = Rc<dyn Fn(Encoding, &mut dyn Write) -> Result<(), String> + 'a>;
+
 #[derive(Clone, Copy)]
 struct Layout {
     number: u8,
@@ -48,9 +52,15 @@ pub(crate) enum StateWriter {
 }
 
 impl StateWriter {
-    fn may_write(self, layout: Layout) -> bool {
-        layout.has_header
-            || self == Self::Application && (layout.encoding == Encoding::Json || IS_COMPARING.get())
+    /// The layouts to try, in this order.
+    fn layouts(self, is_decodable_by_name: bool) -> Vec<Layout> {
+        let may_write = |layout: &Layout| match layout.encoding {
+            Encoding::Named => true,
+            _ if layout.has_header => !is_decodable_by_name,
+            Encoding::Json => self == Self::Application,
+            Encoding::Postcard => self == Self::Application && IS_COMPARING.get(),
+        };
+        LAYOUTS.into_iter().filter(may_write).collect()
     }
 }
 
@@ -90,33 +100,35 @@ pub(crate) fn unreadable_state(cause: impl std::fmt::Display) -> io::Error {
 }
 
 pub(crate) fn write<S: Serialize + DeserializeOwned>(
-    state: &S,
+    state: S,
     out: &mut dyn Write,
     scratch: &Scratch,
     writer: StateWriter,
 ) -> io::Result<()> {
     // This comes first, because it rejects a nesting at which JSON and postcard would overflow the stack.
-    let header = StateHeader::of(state).map_err(unsavable)?;
+    let header = StateHeader::of(&state).map_err(unsavable)?;
     write_with_header(state, &header, out, scratch, writer)
 }
 
 /// As [`write`], without an output. No other program reads the result, so it needs no trials for the default marks.
-pub(crate) fn check<S: Serialize + DeserializeOwned>(state: &S, scratch: &Scratch) -> io::Result<()> {
-    let header = StateHeader::without_trials(state).map_err(unsavable)?;
+pub(crate) fn check<S: Serialize + DeserializeOwned>(state: S, scratch: &Scratch) -> io::Result<()> {
+    let header = StateHeader::without_trials(&state).map_err(unsavable)?;
     write_with_header(state, &header, &mut io::sink(), scratch, StateWriter::Node)
 }
 
 fn write_with_header<S: Serialize + DeserializeOwned>(
-    state: &S,
+    state: S,
     header: &StateHeader,
     out: &mut dyn Write,
     scratch: &Scratch,
     writer: StateWriter,
 ) -> io::Result<()> {
+    let layouts = writer.layouts(header.is_decodable_by_name::<S>());
+    let encoder: Encoder<'_> = Rc::new(move |encoding, out| encode(encoding, &state, out));
     let check = |encoding, input: &mut dyn Read| {
         header.check_same(&decode::<S>(encoding, input, ALL_FIELDS)?.0).map_err(text)
     };
-    write_first_layout(header, &|encoding, out| encode(encoding, state, out), &check, out, scratch, writer)
+    write_first_layout(&layouts, header, encoder, &check, out, scratch)
 }
 
 /// Refuses to lose a value, except at the paths that are `dropped`.
@@ -153,39 +165,41 @@ pub(crate) fn in_memory(
 
 /// The part of [`write`] that is not compiled for each type.
 fn write_first_layout(
+    layouts: &[Layout],
     header: &StateHeader,
-    encode: &dyn Fn(Encoding, &mut dyn Write) -> Result<(), String>,
+    encoder: Encoder<'_>,
     check: &dyn Fn(Encoding, &mut dyn Read) -> Result<(), String>,
     out: &mut dyn Write,
     scratch: &Scratch,
-    writer: StateWriter,
 ) -> io::Result<()> {
-    // The outer error is one of the disk, and must not lead to another layout.
-    let attempt = |encoding| -> io::Result<Result<_, String>> {
+    // An error of the disk must not lead to another layout.
+    let of_disk = |error| StateError::of_file(error).into_io();
+    let mut cause = String::new();
+
+    // The last layout gets the only reference, and drops the state before the check decodes another copy. Otherwise the state would
+    // exist three times, and the budget of memory counts it twice.
+    let encoders = std::iter::repeat_n(encoder, layouts.len());
+    for (&layout, encoder) in layouts.iter().zip(encoders) {
         let mut encoded = Ok(());
-        let [first, second] = scratch(&mut |out| {
+        let stored = scratch(&mut |out| {
             write_checked(out, |out| {
-                encoded = encode(encoding, out);
+                encoded = encoder(layout.encoding, out);
                 Ok(())
             })
-        })?;
-        read_checked(first, |input| encoded.and_then(|()| check(encoding, input)).map(|()| second))
-    };
-    let mut cause = String::new();
-    for layout in LAYOUTS.into_iter().filter(|layout| writer.may_write(*layout)) {
-        match attempt(layout.encoding).map_err(|error| StateError::of_file(error).into_io())? {
-            Ok(mut bytes) => {
+        });
+        let [first, second] = stored.map_err(of_disk)?;
+        drop(encoder);
+
+        let checked = read_checked(first, |input| encoded.and_then(|()| check(layout.encoding, input)));
+        match checked.map_err(of_disk)? {
+            Ok(()) => {
                 if layout.encoding == Encoding::Postcard && layout.has_header {
                     tracing::warn!(
                         cause,
                         "saving the state by position: its fields cannot be added or reordered"
                     );
                 }
-                out.write_all(&[layout.number])?;
-                if layout.has_header {
-                    write_checked(&mut *out, |out| header.write(out).map_err(io::Error::other))?;
-                }
-                return io::copy(&mut bytes, out).map(drop);
+                return write_layout(layout, header, second, out);
             }
             // The errors of a fallback are about its own limits, and would hide the value that is at fault.
             Err(error) if cause.is_empty() || layout.encoding == Encoding::Named => cause = error,
@@ -193,6 +207,19 @@ fn write_first_layout(
         }
     }
     Err(unsavable(cause))
+}
+
+fn write_layout(
+    layout: Layout,
+    header: &StateHeader,
+    mut state: Box<dyn Read>,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    out.write_all(&[layout.number])?;
+    if layout.has_header {
+        write_checked(&mut *out, |out| header.write(out).map_err(io::Error::other))?;
+    }
+    io::copy(&mut state, out).map(drop)
 }
 
 fn encode<S: Serialize>(encoding: Encoding, state: &S, out: &mut dyn Write) -> Result<(), String> {
@@ -296,15 +323,18 @@ mod tests {
 
     use super::*;
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     struct Hall {
         seats: BTreeMap<(u8, u8), Value>,
         note: Option<String>,
     }
 
-    fn written<S: Serialize + DeserializeOwned>(state: &S, writer: StateWriter) -> io::Result<Vec<u8>> {
+    fn written<S: Clone + Serialize + DeserializeOwned>(
+        state: &S,
+        writer: StateWriter,
+    ) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        write(state, &mut bytes, &in_memory, writer).map(|()| bytes)
+        write(state.clone(), &mut bytes, &in_memory, writer).map(|()| bytes)
     }
 
     #[test]
@@ -321,13 +351,41 @@ mod tests {
     }
 
     #[test]
+    fn the_written_state_is_dropped_before_the_check_decodes_it() {
+        thread_local!(static ITEMS: Cell<usize> = const { Cell::new(0) });
+        thread_local!(static ITEMS_PEAK: Cell<usize> = const { Cell::new(0) });
+
+        #[derive(Serialize, Deserialize)]
+        #[serde(from = "u32")]
+        struct Item(u32);
+        impl From<u32> for Item {
+            fn from(number: u32) -> Self {
+                ITEMS.set(ITEMS.get() + 1);
+                ITEMS_PEAK.set(ITEMS_PEAK.get().max(ITEMS.get()));
+                Self(number)
+            }
+        }
+        impl Drop for Item {
+            fn drop(&mut self) {
+                ITEMS.set(ITEMS.get() - 1);
+            }
+        }
+
+        let state = || Vec::from_iter((0..10_000).map(Item::from));
+        write(state(), &mut io::sink(), &in_memory, StateWriter::Node).unwrap();
+        check(state(), &in_memory).unwrap();
+        // The trials decode a small sample beside the state.
+        assert!(ITEMS_PEAK.get() < 11_000, "{}", ITEMS_PEAK.get());
+    }
+
+    #[test]
     fn a_type_that_decodes_only_by_position_is_saved_and_not_misread() {
         #[derive(Debug, Serialize, Deserialize)]
         struct Swapped {
             debts: u8,
             assets: u8,
         }
-        #[derive(Serialize)]
+        #[derive(Clone, Serialize)]
         struct Bank {
             assets: u8,
             debts: u8,

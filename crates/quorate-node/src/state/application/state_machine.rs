@@ -500,7 +500,7 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
 
     fn write_snapshot(frozen: S, out: &mut dyn io::Write) -> io::Result<()> {
         serde_snapshot::write(
-            &frozen,
+            frozen,
             out,
             &serde_snapshot::in_memory,
             serde_snapshot::StateWriter::Application,
@@ -512,7 +512,7 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn check_savable(frozen: S, scratch: &Scratch) -> io::Result<()> {
-        serde_snapshot::check(&frozen, scratch)
+        serde_snapshot::check(frozen, scratch)
     }
 
     fn read_snapshot_dropping(&self, input: &mut dyn io::Read, dropped: &[&str]) -> io::Result<S> {
@@ -520,7 +520,7 @@ impl<S: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Snapshot f
     }
 
     fn write_snapshot_streamed(frozen: S, out: &mut dyn io::Write, scratch: &Scratch) -> io::Result<()> {
-        serde_snapshot::write(&frozen, out, scratch, serde_snapshot::StateWriter::Node)
+        serde_snapshot::write(frozen, out, scratch, serde_snapshot::StateWriter::Node)
     }
 }
 
