@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::Outline;
+use quorate_host::memory::temporary_copy;
 
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
@@ -199,6 +200,8 @@ pub struct ApplicationState<S> {
     expected_index: AtomicU64,
     uses_time: bool,
     memory_bytes: Mutex<Option<u64>>,
+    /// The size of the snapshot that a state in memory was read from, and of all commands since. It tells small states from large ones.
+    input_bytes: AtomicU64,
     scratch: Mutex<Option<Arc<Scratch>>>,
 }
 
@@ -214,6 +217,7 @@ impl<S: StateMachine> ApplicationState<S> {
         Arc::new(Self {
             uses_time: machine.uses_time(),
             memory_bytes: Mutex::new(StateMachine::memory_bytes(&machine)),
+            input_bytes: 0.into(),
             machine: RwLock::new(machine),
             transactions: TransactionLock::default(),
             index: 0.into(),
@@ -267,6 +271,11 @@ impl<S: StateMachine> ApplicationState<S> {
     pub(crate) fn read_whole(&self) -> Option<RwLockReadGuard<'_, S>> {
         self.machine.read().ok()
     }
+
+    /// Calls `freeze` for a copy that outlives the call.
+    fn copy<T: Send>(&self, freeze: impl Fn(&S) -> T + Sync) -> T {
+        temporary_copy(self.input_bytes.load(Ordering::Relaxed), || freeze(&self.read()))
+    }
 }
 
 impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
@@ -307,6 +316,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         command: &LogCommand,
         is_awaited: bool,
     ) -> Result<SessionReply, StateError> {
+        self.input_bytes.fetch_add(command.payload.len() as u64, Ordering::Relaxed);
         // A panic poisons the lock, which tells readers about it.
         answer::<S>(command, is_awaited, |command| {
             let mut machine = self.machine.write().unwrap_or_else(PoisonError::into_inner);
@@ -367,7 +377,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
-        let mut frozen = Some(self.read().freeze());
+        let mut frozen = Some(self.copy(S::freeze));
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
@@ -384,7 +394,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_compared(&self) -> WriteSnapshot {
-        let mut frozen = Some(for_comparison(|| self.read().freeze()));
+        let mut frozen = Some(self.copy(|state| for_comparison(|| state.freeze())));
         Box::new(move |out| {
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
             let frozen = frozen.map_err(io::Error::other)?;
@@ -424,7 +434,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     ) -> io::Result<()> {
         let mut first = Vec::new();
         input.take(1).read_to_end(&mut first)?;
-        let input = &mut first.chain(input);
+        let input = &mut first.chain(input).take(u64::MAX);
         // Nothing else changes the state now: the library's task for the state machine waits here.
         let read = unpanicked(|| self.read().read_snapshot_dropping(input, S::DROPPED_FIELDS));
         let panicked = |panic| {
@@ -438,6 +448,7 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         if first == [Encoding::Postcard.number()] {
             machine.serde_layout().iter().try_for_each(check)?;
         }
+        self.input_bytes.store(u64::MAX - input.limit(), Ordering::Relaxed);
         self.replace(machine);
         Ok(())
     }
