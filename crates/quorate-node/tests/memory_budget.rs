@@ -226,12 +226,12 @@ fn a_shorter_retention_frees_the_keys_of_an_idle_group() {
 fn a_state_without_a_size_is_judged_by_the_process_of_each_voter() {
     for (kind, id) in [(Kind::Node, 1), (Kind::Node, 3), (Kind::Fleet, 1), (Kind::Fleet, 3)] {
         let cluster = Cluster::<false>::start(kind, |_, builder| builder.memory_bytes_max(100 * MIB));
-        cluster.set_process_size(id, 39);
+        cluster.set_process_size(id, 24);
         assert_eq!(cluster.send(None, Command::Add(1)), Ok(1));
 
-        cluster.set_process_size(id, 41);
+        cluster.set_process_size(id, 26);
         assert_eq!(cluster.send(None, Command::Add(1)), Err(NotAccepted::NoSpace));
-        assert!(cluster.alarm(id, AlarmKind::NoMemory).unwrap().contains("takes 41 of 100 MiB"));
+        assert!(cluster.alarm(id, AlarmKind::NoMemory).unwrap().contains("takes 26 of 100 MiB"));
         assert_eq!(cluster.send(None, Command::Clear), Ok(2));
 
         cluster.set_process_size(id, 20);

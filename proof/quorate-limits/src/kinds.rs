@@ -25,7 +25,7 @@ pub(crate) enum KindName {
     Disk,
     /// A fleet on tables
     Tables,
-    /// A service whose state reports no size
+    /// A service whose state reports no size, and grows until it is refused
     Service,
     /// A fleet whose states report no size
     Fleet,
@@ -70,8 +70,6 @@ pub(crate) enum NoSpace {
     Fail,
     /// The series may end early, because slow clients bring the process near its budget.
     End,
-    /// The whole process counts, and it may exceed its share for a moment, such as during a snapshot.
-    Retry,
 }
 
 /// How the state is made smaller.
@@ -88,7 +86,7 @@ impl KindName {
             Self::Memory => server(&["--snapshot-keep=10"], 16, 600),
             Self::Disk => server(&["--state=disk"], 280, 700),
             Self::Tables => tables(),
-            Self::Service => job_queue(),
+            Self::Service => notes(),
             Self::Fleet => job_fleet(),
         }
     }
@@ -204,26 +202,27 @@ fn tables() -> Kind {
 /// So that a stopped follower needs a snapshot, although its group gets few entries.
 const FREQUENT_SNAPSHOTS: &[&str] = &["--snapshot-every=2000", "--snapshot-keep=10"];
 
-/// A queue holds too few jobs to fill the share of the state. Its process can, with all else that is full.
-fn job_queue() -> Kind {
-    let cancel = |_| cancel_nothing("/v1");
+fn notes() -> Kind {
+    let command = |command| Request::post("/v1/command", command);
+    let put = move |id: u64, bytes| command(json!({"Put": {"id": id, "text": "n".repeat(bytes)}}));
+    let delete_from = move |id: u64| command(json!({"DeleteFrom": {"id": id}}));
     Kind {
-        program: "job-queue",
+        program: "notes",
         options: &["--snapshot-keep=10"],
         create_groups: None,
         fills: vec![
-            Fill::sessions(cancel),
-            Fill::new("jobs", 9000, |_| add_job("/v1")),
-            Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
+            Fill::new("large note", 1, move |_| put(0, 500_000)),
+            Fill::sessions(move |_| put(1, 1)),
+            Fill::idempotency_keys(move |_| put(1, 1)),
         ],
-        missed_fills: vec![Fill { no_space: NoSpace::Retry, ..Fill::new("jobs", 500, |_| add_job("/v1")) }],
-        last_fills: vec![Fill::at_most("jobs", 500, |_| add_job("/v1"))],
-        large_read: Request::post("/v1/query", Value::Null),
-        watch: Some(Request::new(Method::GET, "/v1/feed?after=0")),
-        write: add_job("/v1"),
-        deletion: None,
+        missed_fills: vec![Fill::until("no_space", "notes", move |number| put(2 + number, 1000))],
+        last_fills: Vec::new(),
+        large_read: Request::post("/v1/query", json!(0)),
+        watch: None,
+        write: put(1, 1),
+        deletion: Some(delete_from(ENDLESS)),
         has_leases: false,
-        remedy: Remedy::None,
+        remedy: Remedy::Delete(Fill::new("deletions", 1, move |_| delete_from(0))),
     }
 }
 
@@ -241,7 +240,7 @@ fn job_fleet() -> Kind {
             Fill::new("first jobs", QUEUES, move |number| add_job(&queue(number))),
             Fill::new("jobs", 30_000, add),
             Fill::sessions(cancel),
-            Fill { no_space: NoSpace::Retry, ..Fill::idempotency_keys(cancel) },
+            Fill::idempotency_keys(cancel),
         ],
         missed_fills: vec![Fill::until("no_space", "jobs", move |number| add(30_000 + number))],
         last_fills: Vec::new(),

@@ -136,13 +136,7 @@ impl Run {
             while next.get() < fill.count && refusal.get().is_none() {
                 let number = next.replace(next.get() + 1);
                 let request = (fill.request)(number);
-                let response = until(async || {
-                    let response = node.send(&request).await?;
-                    let is_repeated = fill.no_space == NoSpace::Retry && response.code() == Some("no_space");
-                    ensure!(!is_repeated, "{} get {response}", fill.name);
-                    Ok(response)
-                })
-                .await?;
+                let response = node.send(&request).await?;
                 if response.error.is_some() {
                     _ = refusal.set(response);
                 }
@@ -231,15 +225,16 @@ impl Run {
             }
         }
 
-        // An alarm may appear only when the keys have expired, because their memory then counts for a state without a size.
+        for node in &self.cluster.nodes {
+            self.restart_if_advised(node).await?;
+        }
+
         for node in &self.cluster.nodes {
             let write = self.kind.write.clone().with_header("idempotency-key", format!("last-{}", node.id));
             until(async || {
+                ensure!(!node.has_alarm("no_memory").await?, "node {} keeps its alarm", node.id);
                 let response = node.send(&write).await?;
-                if response.error.is_some() {
-                    self.restart_if_advised().await?;
-                    bail!("after the remedies, {} gets {response}", write.path);
-                }
+                ensure!(response.error.is_none(), "after the remedies, {} gets {response}", write.path);
                 Ok(())
             })
             .await?;
@@ -247,17 +242,20 @@ impl Run {
         Ok(())
     }
 
-    async fn restart_if_advised(&self) -> Result<()> {
-        for node in &self.cluster.nodes {
-            let status = node.succeed(&Request::new(Method::GET, "/v1/status")).await?;
-            if node.has_alarm("no_memory").await? && status.body.contains("restart this node") {
-                println!("    node {} is restarted, as its alarm advises", node.id);
-                node.kill();
-                self.cluster.start(node)?;
-                node.succeed(&Request::new(Method::GET, "/readyz")).await?;
-            }
+    /// One restart must be enough.
+    async fn restart_if_advised(&self, node: &Node) -> Result<()> {
+        let status = node.succeed(&Request::new(Method::GET, "/v1/status")).await?;
+        if !status.body.contains("restart this node") {
+            return Ok(());
         }
-        Ok(())
+
+        println!("    node {} is restarted, as its alarm advises", node.id);
+        if status.body.contains("take a snapshot") {
+            self.cluster.run(node, "snapshot").await?;
+        }
+        node.kill();
+        self.cluster.start(node)?;
+        node.succeed(&Request::new(Method::GET, "/readyz")).await.map(drop)
     }
 
     async fn connect_slow_clients(&self) -> Result<Vec<Vec<TcpStream>>> {

@@ -366,8 +366,8 @@ impl Builder {
     /// All buffers and caches of Quorate that the process creates after this call take their size from it.
     ///
     /// A state that [reports its size](crate::StateMachine::memory_bytes) may take 25 % of it, because a snapshot needs a second copy. The states
-    /// of a fleet may take 50 %, with the largest ones counted twice. With a state that reports no size, the whole process may take
-    /// 40 %. While a voter has more, it raises [`NoMemory`](crate::AlarmKind::NoMemory), and commands that
+    /// of a fleet may take 50 %, with the largest ones counted twice. If a state reports no size, the whole process counts as
+    /// that state. While a voter has more, it raises [`NoMemory`](crate::AlarmKind::NoMemory), and commands that
     /// [need more memory](crate::StateMachine::grows_memory) are refused. Idempotency keys have a share of their own.
     pub fn memory_bytes_max(mut self, bytes: u64) -> Self {
         self.host.size_buffers_for(bytes);

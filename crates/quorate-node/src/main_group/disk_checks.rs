@@ -16,6 +16,8 @@ impl MainGroup {
         let (interval, snapshots) = (Host::default().paced(INTERVAL), self.backups.snapshots());
         let mut compactor = Compactor::new(self.local.raft(), &self.space, snapshots);
         let mut voters = VoterSpace::new(&self.local, &self.peers, &self.space);
+        // Until the first count, the keys that were loaded would count for a state without a size, and stop its commands.
+        self.count_memory();
         loop {
             tokio::time::sleep(interval).await;
             if let Some(missing) = self.local.identity().missing() {
@@ -38,10 +40,12 @@ impl MainGroup {
         if self.local.fleet().has_groups() {
             return;
         }
-        let (state, memory) = (self.local.state(), &self.space.memory);
+        let state = self.local.state();
+        let memory = &self.space.memory;
         memory.record_sessions(state.session_bytes());
 
-        let (keys, now) = (state.keys(), self.time.estimate().unwrap_or_default());
+        let keys = state.keys();
+        let now = self.time.estimate().unwrap_or_default();
         let kept = keys.usage_at(now).bytes;
         memory.keys.record(kept, keys.usage().bytes - kept);
         memory.keys.sample_rate(keys.retention().duration(), |age| keys.usage_within(age, now).bytes);

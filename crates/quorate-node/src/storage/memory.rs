@@ -24,9 +24,9 @@ const STATES_PERCENT: u64 = 50;
 /// The same for the part of a state on disk that is in memory. The caches of its storage engine need the rest.
 const DISK_STATE_PERCENT: u64 = 25;
 
-/// Share of the memory for the whole process without its keys, if a state reports no size, in percent. Any part of that may be the state,
-/// which a snapshot doubles.
-const UNSIZED_PERCENT: u64 = 40;
+/// Share of the memory for the whole process without its keys and sessions, if a state reports no size, in percent. All of that may be
+/// the state, which a snapshot doubles.
+const UNSIZED_PERCENT: u64 = STATES_PERCENT / 2;
 
 /// Share of the memory for the whole process, in percent. This limit comes first only if the waste is large.
 ///
@@ -41,7 +41,9 @@ const SMALL_STATES_PERCENT: u64 = 5;
 const SAMPLE_AGE_MAX: Duration = Duration::from_millis(10);
 
 const STATES_ADVICE: &str = "delete data, add memory, or keep the state on disk";
-const UNSIZED_ADVICE: &str = "the state reports no size, so the whole process counts; add memory, or delete data and then restart this node";
+/// Without the snapshot, the restart would load the deleted data again.
+const UNSIZED_ADVICE: &str = "the state reports no size, so the whole process counts; add memory, or delete data, take a snapshot \
+                              (`snapshot`), and then restart this node";
 const PROCESS_ADVICE: &str = "add memory, or restart this node to compact its memory";
 
 /// The memory of all states of a node, in bytes.
@@ -152,7 +154,8 @@ impl Memory {
 
     /// What takes the memory, and the remedy, while the states must not grow.
     pub(crate) fn alarm(&self) -> Option<String> {
-        let (advice, usage) = (self.shortage()?, self.usage());
+        let advice = self.shortage()?;
+        let usage = self.usage();
         let mib = |bytes: u64| bytes >> 20;
         let state = usage.states.map(|states| format!("{} for the state, ", mib(states.total)));
         Some(format!(
@@ -200,8 +203,8 @@ impl Memory {
             }
             None => {
                 // The allocator keeps the memory of expired keys. If that counted, a shorter retention would stop all commands.
-                let used = usage.process_bytes.saturating_sub(self.keys.peak_bytes());
-                (used, UNSIZED_PERCENT, UNSIZED_ADVICE)
+                let known = self.keys.peak_bytes().saturating_add(usage.session_bytes);
+                (usage.process_bytes.saturating_sub(known), UNSIZED_PERCENT, UNSIZED_ADVICE)
             }
         }
     }
@@ -257,9 +260,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_a_size_the_process_counts_but_not_its_keys() {
-        assert!(!memory(None, 400).is_full());
-        let memory = memory(None, 450);
+    async fn without_a_size_the_process_counts_but_not_its_keys_and_sessions() {
+        assert!(!memory(None, 250).is_full());
+        let memory = memory(None, 310);
+        memory.record_sessions(10);
         assert!(memory.alarm().unwrap().contains("reports no size"));
         for (kept, expired) in [(20, 30), (0, 0)] {
             memory.keys.record(kept, expired);
