@@ -98,23 +98,6 @@ async fn a_node_that_is_down_with_the_only_copy_of_a_group_stays_a_member() {
 }
 
 #[tokio::test(crate = "world")]
-async fn a_removal_reports_a_quorum_that_is_lost_during_the_moves() {
-    let place = Place::new();
-    let [one, two, three, _four] = fleets(&place).await;
-    create(&one, 7, [3]).await;
-    three.abort().await;
-
-    let node = one.node().with_timeout(Duration::from_secs(5));
-    let lose_quorum = async {
-        eventually(async || one.placement(7), |placement| *placement != Some(Placement::voters([3]))).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        two.abort().await;
-    };
-    let (removed, ()) = tokio::join!(node.remove(3), lose_quorum);
-    assert!(matches!(removed, Err(MembershipError::NotAccepted(_))), "{removed:?}");
-}
-
-#[tokio::test(crate = "world")]
 async fn a_successor_gets_the_replicas_also_after_a_forced_removal() {
     let place = Place::new();
     let [one, _two, three] = fleets(&place).await;

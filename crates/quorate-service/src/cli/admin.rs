@@ -31,9 +31,6 @@ const ZONE_REPORTED_WITHIN: Duration = Duration::from_secs(3);
 /// Pause between two attempts to promote a learner, or to remove a member whose replicas are moving.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Time for a leader to confirm its quorum. It is short, because a removal notice expires three seconds after the last request.
-const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Time for which a removal waits although no group finishes its move. A large state takes minutes to send.
 pub(super) const MOVES_STALL_MAX: Duration = Duration::from_secs(300);
 
@@ -171,7 +168,7 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             done(global, &format!("node {id} is a voter"))
         }
         MemberCommand::Remove { id, force } => {
-            change_after_moves(global, &client, has_groups, "remove", &RemoveRequest { id, force }).await?;
+            change_after_moves(global, &client, "remove", &RemoveRequest { id, force }).await?;
             done(global, &format!("node {id} is no longer a member"))
         }
         MemberCommand::Drain { .. } if !has_groups => {
@@ -202,7 +199,7 @@ pub(crate) async fn member(global: &Global, has_groups: bool, command: MemberCom
             let new = describe(&client, &node).await?;
             let id = new.id;
             let client = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
-            change_after_moves(global, &client, has_groups, "replace", &ReplaceRequest { old, new }).await?;
+            change_after_moves(global, &client, "replace", &ReplaceRequest { old, new }).await?;
             done(global, &format!("node {id} replaced node {old}"))
         }
     }
@@ -224,7 +221,6 @@ pub(crate) async fn key_retention(global: &Global, args: KeyRetentionArgs) -> Re
 async fn change_after_moves(
     global: &Global,
     client: &Client,
-    has_groups: bool,
     name: &str,
     body: &impl Serialize,
 ) -> Result<(), Failure> {
@@ -233,23 +229,10 @@ async fn change_after_moves(
     let mut client = client.clone();
     let mut remaining = None;
     let mut progressed = started;
-    let mut may_repeat_timeout = has_groups;
     loop {
-        let result = client.admin(name, body).await;
-        let left = limit.saturating_sub(started.elapsed());
-        let has_time = left >= limit.min(TIMEOUT) / 2;
-
-        let error = match result {
+        let error = match client.admin(name, body).await {
             Ok(Done { .. }) => return Ok(()),
             Err(ClientError::Refused(error)) if error.code == REPLICAS_MOVING => error.error,
-            // If the moves end late in a request, it times out while the clients of the member leave. The next one has time for them.
-            Err(ClientError::NotAccepted { .. })
-                if may_repeat_timeout && has_time && has_quorum(&client).await =>
-            {
-                may_repeat_timeout = false;
-                client = client.with_timeout(left.min(TIMEOUT));
-                continue;
-            }
             Err(error) if remaining.is_none() => return Err(error.into()),
             // "Nothing has changed" holds only for the last request.
             Err(error) => {
@@ -259,12 +242,13 @@ async fn change_after_moves(
                 return Err(Failure::new(Exit::OutcomeUnknown, REPLICAS_MOVING, message));
             }
         };
+        let left = limit.saturating_sub(started.elapsed());
         // The text counts the groups that remain, so it changes when one has moved.
         let has_progressed = remaining.as_ref() != Some(&error);
         if has_progressed {
             progressed = Instant::now();
         }
-        if !has_time || progressed.elapsed() >= global.timeout(MOVES_STALL_MAX) {
+        if left < limit.min(TIMEOUT) / 2 || progressed.elapsed() >= global.timeout(MOVES_STALL_MAX) {
             let message =
                 format!("the node is still a member after {} s: {error}", started.elapsed().as_secs());
             return Err(Failure::new(Exit::OutcomeUnknown, REPLICAS_MOVING, message));
@@ -275,11 +259,6 @@ async fn change_after_moves(
         (client, remaining) = (client.with_timeout(left.min(TIMEOUT)), Some(error));
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-}
-
-/// Whether a leader confirms that it has a quorum.
-async fn has_quorum(client: &Client) -> bool {
-    client.with_timeout(QUORUM_CHECK_TIMEOUT).status(true).await.is_ok()
 }
 
 /// Changes the attributes of a member, and says what they are now.

@@ -156,11 +156,11 @@ pub enum MembershipError {
         cause: String,
     },
     /// The node of a [fleet](crate::fleet) holds replicas, so it stays a member.
-    #[error("refused: node {id} holds replicas of {}; {}", Groups(*count, groups), advice_for_replicas(*is_moving))]
+    #[error("refused: node {id} {}", replicas_text(*count, groups, *is_moving))]
     HasReplicas {
         /// The node.
         id: NodeId,
-        /// Number of groups that keep it from leaving.
+        /// Number of groups that keep it from leaving. Zero if the timeout has ended between their moves and the removal.
         count: u64,
         /// Up to 20 of them.
         groups: Vec<u64>,
@@ -185,6 +185,13 @@ impl fmt::Display for Groups<'_> {
             _ => write!(f, "{count} groups ({ids})"),
         }
     }
+}
+
+fn replicas_text(count: u64, groups: &[u64], is_moving: bool) -> String {
+    if count == 0 {
+        return "is still a member: the timeout has ended between the moves of its replicas and its removal; repeat this".to_owned();
+    }
+    format!("holds replicas of {}; {}", Groups(count, groups), advice_for_replicas(is_moving))
 }
 
 fn advice_for_replicas(is_moving: bool) -> &'static str {
