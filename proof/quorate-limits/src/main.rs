@@ -245,7 +245,7 @@ impl Run {
     /// One restart must be enough.
     async fn restart_if_advised(&self, node: &Node) -> Result<()> {
         let status = node.succeed(&Request::new(Method::GET, "/v1/status")).await?;
-        if !status.body.contains("restart this node") {
+        if !node.has_alarm("no_memory").await? || !status.body.contains("restart this node") {
             return Ok(());
         }
 
