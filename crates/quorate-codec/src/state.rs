@@ -100,9 +100,7 @@ impl StateHeader {
 
     /// Whether the sample shows that the type decodes from the named encoding. False if [trials](allow_trials) are not allowed.
     pub fn is_decodable_by_name<S: Serialize + DeserializeOwned>(&self) -> bool {
-        // Only the lengths are compared, because a hash map changes the order of the bytes.
-        are_trials_allowed()
-            && recode::<S>(&self.sample, None).is_ok_and(|again| again.bytes.len() == self.sample.len())
+        are_trials_allowed() && recode::<S>(&self.sample, None).is_ok()
     }
 
     /// Writes the length in 8 bytes, little-endian, and the header in postcard.

@@ -371,7 +371,7 @@ mod tests {
             }
         }
 
-        let state = || Vec::from_iter((0..10_000).map(Item::from));
+        let state = || ("a long text".repeat(1000), Vec::from_iter((0..10_000).map(Item::from)));
         write(state(), &mut io::sink(), &in_memory, StateWriter::Node).unwrap();
         check(state(), &in_memory).unwrap();
         // The trials decode a small sample beside the state.
