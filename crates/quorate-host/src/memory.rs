@@ -3,12 +3,13 @@
 //! Each buffer has a maximum, and gets less if the limit is low. `storage/memory.rs` of `quorate-node` has the shares of the replicated
 //! state, which cannot shrink, and so has to be refused.
 
-use std::panic::resume_unwind;
+mod copies;
+
 use std::path::Path;
-use std::thread;
 
 use rustix::process::{Resource, getrlimit};
 
+pub use self::copies::{with_copy, write_copy};
 use crate::Host;
 
 /// The least memory for which the buffers are sized, in bytes. With less, the largest request would not fit.
@@ -16,9 +17,6 @@ pub const MEMORY_MIN: u64 = 256 * 1024 * 1024;
 
 /// A limit of `ulimit` is divided by this. It also counts memory that is only reserved, such as the stacks of threads.
 const ULIMIT_DIVISOR: u64 = 2;
-
-/// Size from which a temporary copy is worth a thread of its own, in bytes.
-const LARGE_COPY_BYTES: u64 = 1024 * 1024;
 
 /// The share of the memory of the process that one buffer may use.
 ///
@@ -66,23 +64,6 @@ impl Host {
     pub fn size_buffers_for(&self, bytes: u64) {
         self.0.size_buffers_for(bytes);
     }
-}
-
-/// Calls `copy`, which builds a temporary copy of roughly `bytes`, so that the memory of the copy can return to the system. Blocks.
-///
-/// The allocator of glibc has an arena for each thread, and shrinks an arena only from its end. A thread that copies a state for a
-/// snapshot, and then applies further commands, puts lasting data behind the copy. So the arena keeps its size when the copy is dropped.
-/// The next snapshot finds another thread of the pool, and soon each arena has the size of the state. A new thread gets an arena that no
-/// other thread uses, and passes it on to the next new thread.
-pub fn temporary_copy<T: Send>(bytes: u64, copy: impl Fn() -> T + Sync) -> T {
-    if bytes < LARGE_COPY_BYTES || !Host::default().has_threads() {
-        return copy();
-    }
-    thread::scope(|scope| match thread::Builder::new().name("copy".to_owned()).spawn_scoped(scope, &copy) {
-        Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-        // A snapshot must not fail for a lack of threads.
-        Err(_) => copy(),
-    })
 }
 
 /// The resident memory of this process, without files, which the kernel can drop. Only Linux has this file, and reads no disk for it.
@@ -203,16 +184,6 @@ mod tests {
             limit_with(&[("proc/self/cgroup", "\n0\n0::/\n"), ("sys/fs/cgroup/memory.max", "-1")]),
             None
         );
-    }
-
-    #[test]
-    fn only_a_large_copy_gets_a_thread_and_its_panic_reaches_the_caller() {
-        let own = thread::current().id();
-        assert_eq!(temporary_copy(1024, || thread::current().id()), own);
-        assert_ne!(temporary_copy(MIB, || thread::current().id()), own);
-
-        let panic = std::panic::catch_unwind(|| temporary_copy(MIB, || panic!("in `clone`"))).unwrap_err();
-        assert_eq!(panic.downcast_ref(), Some(&"in `clone`"));
     }
 
     #[test]

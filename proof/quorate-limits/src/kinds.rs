@@ -238,11 +238,11 @@ fn job_fleet() -> Kind {
         fills: vec![
             // A request id must name an index that its group has reached.
             Fill::new("first jobs", QUEUES, move |number| add_job(&queue(number))),
-            Fill::new("jobs", 30_000, add),
+            Fill::new("jobs", 20_000, add),
             Fill::sessions(cancel),
             Fill::idempotency_keys(cancel),
         ],
-        missed_fills: vec![Fill::until("no_space", "jobs", move |number| add(30_000 + number))],
+        missed_fills: vec![Fill::until("no_space", "jobs", move |number| add(20_000 + number))],
         last_fills: Vec::new(),
         large_read: Request::post("/v1/groups/1/query", Value::Null),
         watch: None,

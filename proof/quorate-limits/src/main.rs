@@ -25,6 +25,9 @@ use crate::request::Request;
 /// Concurrent requests of a [`Fill`].
 const WRITERS: usize = 128;
 
+/// Snapshots of the full state in a row.
+const SNAPSHOTS: usize = 12;
+
 /// Fill every limit at once, under a cap of memory
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask limits")]
@@ -97,10 +100,10 @@ impl Run {
 
         let clients = self.connect_slow_clients().await?;
         self.check_service(renewal.as_ref()).await?;
-        cluster.run(first, "snapshot").await?;
+        self.repeat_snapshots(first).await?;
         cluster.run(second, "snapshot").await?;
         cluster.run(first, "backup --to backup").await?;
-        self.end_step("snapshot and backup");
+        self.end_step("snapshots and backup");
         drop(clients);
 
         let clients = self.restart(follower).await?;
@@ -115,6 +118,18 @@ impl Run {
 
         self.apply_remedies().await?;
         self.end_step("remedies");
+        Ok(())
+    }
+
+    /// Each snapshot may run on another thread, and must not leave the memory of its copy there.
+    async fn repeat_snapshots(&self, node: &Node) -> Result<()> {
+        for _ in 0..SNAPSHOTS {
+            // Without a new entry, the node would keep its last snapshot.
+            if let Some(deletion) = &self.kind.deletion {
+                node.send(deletion).await?;
+            }
+            self.cluster.run(node, "snapshot").await?;
+        }
         Ok(())
     }
 

@@ -60,7 +60,7 @@ use crate::state::records::replicated_metadata::ReplicatedMetadata;
 use crate::state::replicated::stores::StoreFolders;
 use crate::state::replicated::stores::{CurrentStore, Prepared, ShownStore, StoreLocation};
 use quorate_host::hand_tasks_over;
-use quorate_host::memory::temporary_copy;
+use quorate_host::memory::with_copy;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
@@ -398,7 +398,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
     /// same time.
     pub(crate) fn freeze(&self) -> FrozenState<C> {
-        let sessions = temporary_copy(self.session_bytes(), || Sessions::clone(&self.sessions.lock()));
+        let sessions = with_copy(self.session_bytes(), || Sessions::clone(&self.sessions.lock()));
         let write = self.call(|| self.application.freeze());
         let write = self.backing.watch_view(write);
         FrozenState { position: self.position(), sessions, write }

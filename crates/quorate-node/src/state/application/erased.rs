@@ -11,7 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::Outline;
-use quorate_host::memory::temporary_copy;
+use quorate_host::memory::{with_copy, write_copy};
 
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
@@ -272,9 +272,9 @@ impl<S: StateMachine> ApplicationState<S> {
         self.machine.read().ok()
     }
 
-    /// Calls `freeze` for a copy that outlives the call.
-    fn copy<T: Send>(&self, freeze: impl Fn(&S) -> T + Sync) -> T {
-        temporary_copy(self.input_bytes.load(Ordering::Relaxed), || freeze(&self.read()))
+    /// The size to assume for a frozen copy.
+    fn copy_bytes(&self) -> u64 {
+        self.input_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -377,32 +377,34 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
-        let mut frozen = Some(self.copy(S::freeze));
+        let bytes = self.copy_bytes();
+        let mut frozen = Some(with_copy(bytes, || self.read().freeze()));
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
             }
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
-            S::write_snapshot_streamed(frozen, out, scratch.as_deref().unwrap_or(&in_memory))
+            let scratch = scratch.as_deref().unwrap_or(&in_memory);
+            write_copy(bytes, out, |out| S::write_snapshot_streamed(frozen, out, scratch))
         })
     }
 
     fn check_savable(&self) -> io::Result<()> {
-        let frozen = self.read().freeze();
         let scratch = self.scratch.lock().clone();
-        S::check_savable(frozen, scratch.as_deref().unwrap_or(&in_memory))
+        with_copy(self.copy_bytes(), || {
+            let frozen = self.read().freeze();
+            S::check_savable(frozen, scratch.as_deref().unwrap_or(&in_memory))
+        })
     }
 
     fn freeze_compared(&self) -> WriteSnapshot {
-        let mut frozen = Some(self.copy(|state| for_comparison(|| state.freeze())));
+        let bytes = self.copy_bytes();
+        let mut frozen = Some(with_copy(bytes, || for_comparison(|| self.read().freeze())));
         Box::new(move |out| {
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
             let frozen = frozen.map_err(io::Error::other)?;
-            if S::IS_ORDERED {
-                S::write_compared_in_order(frozen, out)
-            } else {
-                S::write_compared(frozen, out)
-            }
+            let write = if S::IS_ORDERED { S::write_compared_in_order } else { S::write_compared };
+            write_copy(bytes, out, |out| for_comparison(|| write(frozen, out)).map_err(io::Error::other)?)
         })
     }
 
@@ -415,8 +417,9 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
-        let frozen = self.read().freeze();
-        Box::new(move || S::field_digests(frozen))
+        let bytes = self.copy_bytes();
+        let frozen = with_copy(bytes, || self.read().freeze());
+        Box::new(move || with_copy(bytes, || S::field_digests(frozen)))
     }
 
     fn dropped_fields(&self) -> &'static [&'static str] {

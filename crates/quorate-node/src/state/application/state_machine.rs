@@ -301,8 +301,8 @@ pub trait StateMachine: Snapshot {
 /// The state must decode to the same state, and have at most 576 levels of structs and collections. Otherwise it
 /// cannot be saved (`docs/how-to/divergence.md#a-state-that-cannot-be-saved`), and the log is kept instead.
 ///
-/// That check takes time, and memory for two more copies of the state. The [checks for divergence](crate::docs::divergence) may hold further
-/// copies at the same time.
+/// That check takes time, and memory for one more copy of the state. A backup and the [checks for divergence](crate::docs::divergence) may
+/// hold further copies at the same time.
 ///
 /// Above 1 MiB, the encoded bytes pass through a temporary file, so they are written twice. They stay in memory in these cases:
 ///
@@ -361,7 +361,7 @@ pub trait Snapshot: Sized + Send + Sync + 'static {
 
     /// Takes a view of the state as it is now; a snapshot is written from it while commands go on.
     ///
-    /// This runs under the lock that readers share.
+    /// This runs under the lock that readers share. Like the writing of the view, it may run on a thread outside of Tokio's runtime.
     fn freeze(&self) -> Self::Frozen;
 
     /// Writes a frozen view, on a thread where blocking is allowed.
