@@ -117,6 +117,17 @@ impl<C: RaftCommittedLeaderId> Log<C> {
         self.purged = Some(upto);
     }
 
+    /// The end of the entries that this log is known to share with another one that has these ids.
+    ///
+    /// Two logs with entries of the same leader are equal up to the end of the shorter run (I4).
+    pub(crate) fn shared_end(&self, ids: &[LogId<C>]) -> u64 {
+        let shared = ids.iter().filter_map(|theirs| {
+            let ours = self.runs().chain(&self.purged).find(|ours| ours.leader_id == theirs.leader_id)?;
+            Some(ours.min(theirs))
+        });
+        next_index(shared.max())
+    }
+
     /// The index of the first of `entries` whose id this log does not contain.
     ///
     /// Purged entries are compared as in [`has`](Self::has).

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::ids::{LogId, RaftCommittedLeaderId, RaftLeaderId, Vote};
+use crate::log::next_index;
 use crate::membership::Placed;
 use crate::options::Time;
 
@@ -83,6 +84,14 @@ pub struct Append<L: RaftLeaderId> {
     pub commit: Option<LogId<L::Committed>>,
 }
 
+impl<L: RaftLeaderId> Append<L> {
+    /// Whether the entries can follow `prev` in a log.
+    pub(crate) fn is_consecutive(&self) -> bool {
+        self.entries.first_index() == next_index(self.prev.as_ref())
+            && self.entries.first().is_none_or(|first| Some(&first) > self.prev.as_ref())
+    }
+}
+
 /// The response to [`Append`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendReply<L: RaftLeaderId> {
@@ -125,6 +134,24 @@ pub struct Transfer<L: RaftLeaderId> {
     pub to: L::NodeId,
     /// The last entry that `to` must hold before it campaigns.
     pub last: Option<LogId<L::Committed>>,
+}
+
+/// A node asks a donor for the entries of a greater log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FetchRequest<C: RaftCommittedLeaderId> {
+    /// The last committed entry of the fetcher, and then the last entry of each leader after it.
+    pub ids: Vec<LogId<C>>,
+}
+
+/// What a donor sends with its entries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DonorLog<L: RaftLeaderId> {
+    /// The donor's vote.
+    pub vote: Vote<L>,
+    /// The last entry of its log, which may be after the sent ones.
+    pub last: LogId<L::Committed>,
+    /// The id of the entry before the first one.
+    pub prev: Option<LogId<L::Committed>>,
 }
 
 /// A leader tells log-only voters which entries they may purge.

@@ -248,7 +248,7 @@ impl<L: RaftLeaderId> Replica<L> {
     /// On a leader: the entries that all voters with a state hold durably. Send this to log-only voters now and then, and
     /// report it there with [`set_purge_watermark`](Self::set_purge_watermark). Until then, they purge nothing.
     pub fn purge_watermark(&mut self) -> Option<PurgeWatermark<L>> {
-        self.leading()?;
+        let own_first = self.leading()?.first().index;
         let memberships = [self.memberships.committed(), self.memberships.effective()];
         // The voters of both memberships count. Suppose that an uncommitted change removes a lagging voter, and the watermark ignored
         // that voter. The log-only voter would purge what it lacks. If this leader then failed, a successor might continue with the
@@ -263,8 +263,10 @@ impl<L: RaftLeaderId> Replica<L> {
                 .flatten()
                 .filter(|id| !self.attributes_of(id).log_only && membership.receives_log(id))
         });
-        let end =
-            voters.map(|id| self.durable_end_of(id)).min()?.min(next_index(self.cluster_committed.as_ref()));
+        let held = voters.map(|id| self.durable_end_of(id)).min()?;
+        // Until a voter has an entry of this leader, it may fetch a log of an earlier leader, and lose what it has acknowledged.
+        let held = if held > own_first { held } else { 0 };
+        let end = held.min(next_index(self.cluster_committed.as_ref()));
         Some(PurgeWatermark { vote: self.vote.clone(), end })
     }
 

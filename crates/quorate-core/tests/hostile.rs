@@ -3,9 +3,9 @@
 use quorate_core::ids::leader_id_adv::LeaderId;
 use quorate_core::ids::{LogId, Vote};
 use quorate_core::log::Log;
-use quorate_core::message::{Append, AppendReply, EntryIds, VoteReply, VoteRequest};
+use quorate_core::message::{Append, AppendReply, DonorLog, EntryIds, FetchRequest, VoteReply, VoteRequest};
 use quorate_core::work::SendAppend;
-use quorate_core::{Install, Options, Placed, Replica, ServerState, Stored};
+use quorate_core::{FetchRefusal, Install, Options, Placed, Replica, ServerState, Stored, Supply};
 
 use crate::common::{L, NOW, id, members, write};
 
@@ -227,4 +227,63 @@ fn a_leader_that_hears_of_its_own_name_in_a_later_term_takes_the_term_alone() {
     );
     assert!(replica.read().is_err());
     replica.check().unwrap();
+}
+
+/// Passes the entries of a request as those of a donor with this vote and last entry.
+fn fetch(
+    replica: &mut Replica<L>,
+    vote: Vote<L>,
+    last: LogId<L>,
+    append: Append<L>,
+) -> Result<u64, FetchRefusal> {
+    let after_lease = NOW + replica.options().lease;
+    let donor = DonorLog { vote, last, prev: append.prev };
+    replica.append_fetched(after_lease, &donor, append.entries, append.memberships)
+}
+
+#[test]
+fn entries_that_no_donor_can_have_change_nothing() {
+    let vote = Vote::new_committed(2, 2);
+    let after = |prev| Append { prev: Some(prev), ..append(2, Some(id(1, 5)), 7, 0) };
+    for (vote, last, entries) in [
+        (vote, id(2, 7), after(id(1, 4))),
+        (vote, id(2, 6), after(id(1, 5))),
+        (Vote::new_committed(1, 1), id(2, 7), after(id(1, 5))),
+    ] {
+        let mut replica = follower();
+        let taken = fetch(&mut replica, vote, last, entries);
+        assert!(matches!(taken, Err(FetchRefusal::Impossible(_))), "{taken:?}");
+        assert_eq!((replica.log().last(), replica.vote()), (Some(&id(1, 5)), &Vote::new_committed(1, 1)));
+    }
+}
+
+#[test]
+fn fetched_entries_leave_no_gap_and_replace_no_committed_one() {
+    let vote = Vote::new_committed(2, 2);
+    let mut replica = follower();
+    let mut after = |index| fetch(&mut replica, vote, id(2, 9), append(2, Some(id(1, index)), 9, 0));
+    assert_eq!(after(6), Err(FetchRefusal::Outdated));
+    assert_eq!(after(2), Err(FetchRefusal::ConflictsWithCommit));
+    assert_eq!(after(3), Ok(4));
+    replica.check().unwrap();
+}
+
+#[test]
+fn a_leader_fetches_no_entry_of_its_own_term() {
+    let mut replica = leader();
+    let vote = *replica.vote();
+    let taken = fetch(&mut replica, vote, id(1, 2), append(1, Some(id(1, 1)), 2, 0));
+    assert!(matches!(taken, Err(FetchRefusal::Impossible(_))), "{taken:?}");
+    assert_eq!(replica.server_state(), ServerState::Leader);
+    replica.check().unwrap();
+}
+
+#[test]
+fn a_donor_offers_only_what_it_can_read_for_any_request() {
+    let replica = follower();
+    let supply = |ids: &[LogId<L>]| replica.supply(&FetchRequest { ids: ids.to_vec() });
+    assert_eq!(supply(&[]), Supply::Entries { first: 0, end: 6 });
+    assert_eq!(supply(&[id(1, 3)]), Supply::Entries { first: 4, end: 6 });
+    assert_eq!(supply(&[id(1, u64::MAX), id(1, 0)]), Supply::Nothing);
+    assert_eq!(supply(&[id(2, 0)]), Supply::Nothing);
 }

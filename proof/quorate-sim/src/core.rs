@@ -18,6 +18,7 @@ mod acts;
 mod checks;
 mod duties;
 mod faults;
+mod fetch;
 mod late;
 mod outages;
 mod recovery;

@@ -6,7 +6,7 @@ use quorate_core::{Mode, Replica};
 
 use crate::core::cluster::{Announce, Cluster};
 use crate::core::node::Stream;
-use crate::core::wire::{Body, Context, DiskOp, Envelope, Ids, Opt};
+use crate::core::wire::{Body, Context, DiskOp, Envelope, Ids, Image, Opt};
 use crate::invariants::i19_resources::within;
 use crate::invariants::{i17_snapshot, i19_resources};
 
@@ -80,12 +80,18 @@ impl<L: Ids> Cluster<L> {
                 }
                 DiskOp::Truncate(after) => {
                     let keep = next_index(after.as_ref());
+                    let author = self.node_mut(id).truncations.pop_front().flatten();
                     let durable = &self.node(id).durable;
                     let (entries, vote) = (&durable.entries, durable.vote.as_ref());
                     let leader = vote
                         .expect("I9: a leader's vote is saved before it truncates")
                         .leader_id
                         .to_committed();
+                    assert!(
+                        author.as_ref() <= Some(&leader),
+                        "I9: {id} truncates for a log that is newer than its vote"
+                    );
+                    let leader = author.unwrap_or(leader);
                     for entry in entries.iter().filter(|entry| entry.id.index >= keep) {
                         self.oracle.committed_log.removed(id, &entry.id, &leader);
                     }
@@ -182,11 +188,13 @@ impl<L: Ids> Cluster<L> {
             return false;
         }
         node.installing = false;
-        let (image, from, req) = node.offered.take().unwrap();
+        let (image, request) = node.offered.take().unwrap();
         i17_snapshot::check_install(id, node.sm.next(), image.next());
         node.sm = image.clone();
         node.snapshot = Some(image);
-        if let Some(reply) = node.replica.installed() {
+        if let Some(reply) = node.replica.installed()
+            && let Some((from, req)) = request
+        {
             let body = Body::SnapshotReply(reply.message);
             node.replies.push((reply.after, Envelope { from: id, to: from, req, body }));
         }
@@ -378,14 +386,18 @@ impl<L: Ids> Cluster<L> {
         let send = self.replica(id).next_snapshot(now, &peer);
         check_ready(id, "a snapshot to send", ready, send.is_some());
         let Some(send) = send else { return false };
-        self.check_serves(id);
-        let node = self.node(id);
-        let image = node.snapshot.as_ref().unwrap_or_else(|| panic!("I17: {id}: no snapshot to send"));
-        let image = if self.sends_state && node.sm.next() > image.next() { &node.sm } else { image }.clone();
+        let image = self.image_to_send(id);
         let context = Context::Snapshot { ticket: send.ticket, last: image.last.clone() };
         self.request(id, peer, context, Body::Snapshot { vote: send.vote, image });
         self.settle(id);
         true
+    }
+
+    pub(crate) fn image_to_send(&self, id: u64) -> Image<L> {
+        self.check_serves(id);
+        let node = self.node(id);
+        let image = node.snapshot.as_ref().unwrap_or_else(|| panic!("I17: {id}: no snapshot to send"));
+        if self.sends_state && node.sm.next() > image.next() { &node.sm } else { image }.clone()
     }
 
     /// Calls the replica's timeout. Returns whether it was due. A call before the deadline must change nothing.
@@ -452,6 +464,7 @@ impl<L: Ids> Cluster<L> {
         did |= self.install_begin(id) | self.install_end(id);
         did |= self.build_begin(id) | self.build_end(id);
         did |= self.take_over(id);
+        did |= self.supply_end(id);
         did |= self.pass_commit_on(id);
         for peer in self.ids().into_iter().filter(|peer| *peer != id) {
             did |= self.ask(id, peer);

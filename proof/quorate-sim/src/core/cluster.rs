@@ -285,6 +285,7 @@ impl<L: Ids> Cluster<L> {
                 self.tell(id, || format!("{id} truncates from {index}"));
                 let node = self.node_mut(id);
                 node.config_moved = true;
+                node.truncations.push_back(None);
                 node.clients.retain(|client| client.index < index);
             }
             Event::Installed(last) => {

@@ -1,12 +1,12 @@
 //! Delivery of messages.
 
+use quorate_core::Install;
 use quorate_core::ids::Vote;
 use quorate_core::log::next_index;
-use quorate_core::message::{Append, AppendReply, EntryIds};
-use quorate_core::{Install, Placed};
+use quorate_core::message::{Append, AppendReply};
 
 use crate::core::cluster::{Announce, Cluster, Hints};
-use crate::core::wire::{Body, Context, Entry, Envelope, Id, Ids, Image, Payload};
+use crate::core::wire::{Body, Context, Entry, Envelope, Id, Ids, Image, ids_of};
 
 /// How long a peer that did not respond is left alone.
 pub(crate) const BACKOFF_US: u64 = 20_000;
@@ -89,6 +89,9 @@ impl<L: Ids> Cluster<L> {
                 (0, Body::Lost)
             }
             Body::Watermark(watermark) => return node.replica.set_purge_watermark(&watermark),
+            Body::Fetch(request) => return self.supply_begin(to, from, &request),
+            Body::FetchedEntries { donor, entries } => return self.append_fetched(to, &donor, entries),
+            Body::FetchedSnapshot { vote, image } => return self.install_fetched(to, &vote, image),
             Body::Append { vote, prev, entries, commit } => self.append(to, vote, prev, entries, commit),
             Body::Heartbeat { vote, prev, commit } => self.append(to, vote, prev, Vec::new(), commit),
             Body::Snapshot { vote, image } => {
@@ -109,21 +112,15 @@ impl<L: Ids> Cluster<L> {
         commit: Option<Id<L>>,
     ) -> (u64, Body<L>) {
         let now = self.node(to).clock.at(self.now_us);
-        let mut ids = EntryIds::empty(next_index(prev.as_ref()));
-        let mut memberships = Vec::new();
         for entry in &entries {
             self.oracle.bytes.received(to, &entry.view());
-            ids.push(entry.id.clone()).unwrap();
-            if let Payload::Config(membership) = &entry.payload {
-                memberships.push(Placed::new(Some(entry.id.clone()), membership.clone()));
-            }
         }
+        let (ids, memberships) = ids_of(next_index(prev.as_ref()), &entries);
         let request = Append { vote, prev, entries: ids, memberships, commit };
         let node = self.node_mut(to);
         let appended = node.replica.append(now, &request);
         if let Some(from) = appended.new_from {
-            node.config_moved |= entries.iter().any(|entry| entry.config().is_some());
-            node.pending.extend(entries.into_iter().filter(|entry| entry.id.index >= from));
+            node.queue_entries(entries, from);
         }
         (appended.reply.after, Body::AppendReply(appended.reply.message))
     }
@@ -143,7 +140,7 @@ impl<L: Ids> Cluster<L> {
         match node.replica.install(now, vote, &last, image.membership.clone()) {
             Install::Accepted => {
                 assert!(node.offered.is_none(), "I17: {to} accepts two snapshots at a time");
-                node.offered = Some((image, from, req));
+                node.offered = Some((image, Some((from, req))));
                 None
             }
             Install::Covered(reply) | Install::HigherVote(reply) => {

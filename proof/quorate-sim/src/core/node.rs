@@ -68,13 +68,17 @@ pub struct Node<L: Ids> {
     pub snapshot: Option<Image<L>>,
     pub applying: Option<Apply<L::Committed>>,
     pub building: Option<Image<L>>,
-    /// An accepted snapshot, with the sender and number of the request to answer after installation.
-    pub offered: Option<(Image<L>, u64, u64)>,
+    /// An accepted snapshot. Unless it was fetched: with the sender and number of the request to answer after installation.
+    pub offered: Option<(Image<L>, Option<(u64, u64)>)>,
     pub installing: bool,
     /// Responses that wait for a write to become durable.
     pub replies: Vec<(u64, Envelope<L>)>,
     /// Appends whose entries are being read.
     pub sends: Vec<(u64, SendAppend<L>)>,
+    /// Entries that were read for a fetcher, and are not sent yet.
+    pub supplies: VecDeque<(u64, Vec<Entry<L>>)>,
+    /// For each truncation that is not durable yet: the author of the fetched log that caused it, if any.
+    pub truncations: VecDeque<Option<L::Committed>>,
     pub contexts: BTreeMap<u64, (u64, Context<L>)>,
     pub streams: BTreeMap<u64, Stream<L>>,
     /// Peers that did not respond, and until when to leave them alone.
@@ -133,6 +137,8 @@ impl<L: Ids> Node<L> {
             installing: false,
             replies: Vec::new(),
             sends: Vec::new(),
+            supplies: VecDeque::new(),
+            truncations: VecDeque::new(),
             contexts: BTreeMap::new(),
             streams: BTreeMap::new(),
             backoff: BTreeMap::new(),
@@ -149,6 +155,12 @@ impl<L: Ids> Node<L> {
             commit_paused_until: None,
             last_transfer: None,
         }
+    }
+
+    /// Keeps the received entries from the index `first` on, until the replica has them written.
+    pub fn queue_entries(&mut self, entries: Vec<Entry<L>>, first: u64) {
+        self.config_moved |= entries.iter().any(|entry| entry.config().is_some());
+        self.pending.extend(entries.into_iter().filter(|entry| entry.id.index >= first));
     }
 
     /// Loses everything that is not durable, except for the first `keep` writes on their way to the disk.
@@ -168,6 +180,8 @@ impl<L: Ids> Node<L> {
         self.installing = false;
         self.replies.clear();
         self.sends.clear();
+        self.supplies.clear();
+        self.truncations.clear();
         self.contexts.clear();
         self.streams.clear();
         self.backoff.clear();

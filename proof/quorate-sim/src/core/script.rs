@@ -10,6 +10,7 @@
 //! - Clients: `init 1 (1,2,3)`, `propose 1 3`, `read 1`, `lease-read 1`.
 //! - Operators: `campaign 1 [pre]`, `change 1 (1,2)(2,3) learners=(4) [finish]`, `transfer 1 3`, `snapshot 1`, `purge 1
 //!   8`.
+//! - Fetch: `fetch 1->2` lets node 1 ask node 2 once. Node 2 reads its entries when the request arrives, and sends them at `supply 2`.
 //! - One effect: `write 1 [n]`, `flush 1 [n]`, `apply 1 [begin | end]`, `install 1`, `build 1`, `send 1->2`, `timeout
 //!   1`, `take-over 1`, or `read-for 1->2` followed by `send-read 1` or `fail-read 1`. All effects of a node: `work 1`.
 //! - Messages: `net` lists them; `deliver 1->2 [n]`, `drop 1->2`, `duplicate 1->2`, `delay 1->2`; `hold 1->2` keeps the
@@ -256,6 +257,7 @@ impl<L: Ids> Cluster<L> {
             "install" => drop(self.install_begin(id) | self.install_end(id)),
             "build" => drop(self.build_begin(id) | self.build_end(id)),
             "take-over" => drop(self.take_over(id)),
+            "supply" => drop(self.supply_end(id)),
             "work" => drop(self.work(id)),
             "send" => {
                 let (from, to) = link(rest[0]);
@@ -319,6 +321,7 @@ impl<L: Ids> Cluster<L> {
                     self.say(|| format!("{id} refuses: {refusal:?}"));
                 }
             }
+            "fetch" => self.fetch(link(rest[0]).0, link(rest[0]).1),
             "transfer" => self.transfer(id, number(rest, 1, 0)),
             "snapshot" => self.replica(id).snapshot_now(),
             "purge" => self.replica(id).purge(number(rest, 1, 0)),

@@ -76,6 +76,8 @@ pub(crate) struct Faults {
     pub(crate) bridge: u64,
     /// A preferred voter never takes over.
     pub(crate) in_vain: u64,
+    /// A node asks another one for a greater log.
+    pub(crate) fetch: u64,
     /// Memberships have rules for quorums, and operators change them.
     pub(crate) rules: bool,
     /// Most memberships are tabulated, with read quorums of their own and with roles.
@@ -147,6 +149,7 @@ pub(crate) fn faults(rng: &mut SeededRng) -> Faults {
         last_stand,
         bridge,
         in_vain,
+        fetch: 0,
         rules: !hasty && rng.chance(1, 2),
         tables: false,
         attributes: rng.chance(1, 2),

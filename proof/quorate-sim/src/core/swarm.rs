@@ -59,6 +59,7 @@ impl<L: Ids> Chaos<L> {
         cluster.hints = *variant_rng.pick(&[Hints::None, Hints::None, Hints::True, Hints::Wrong]).unwrap();
         let announces = [Announce::Committed, Announce::Committed, Announce::Applied, Announce::LikeOpenraft];
         cluster.announce = *variant_rng.pick(&announces).unwrap();
+        faults.fetch = *SeededRng::of(seed, 0, 4).pick(&[0, 0, 0, 0, 30, 300]).unwrap();
         cluster.say(|| {
             format!("{:?} {failover:?} {:?} hints: {:?}", cluster.options, cluster.announce, cluster.hints)
         });
@@ -162,6 +163,7 @@ impl<L: Ids> Chaos<L> {
         if self.cluster.failover.is_quick() && self.strikes(20) {
             self.report_reachability();
         }
+        self.fetches();
     }
 
     /// Normal operation: a message arrives, a node works, time passes, or a client sends a request.

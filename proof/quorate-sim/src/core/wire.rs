@@ -5,7 +5,9 @@ use std::fmt;
 
 use quorate_core::ids::{RaftLeaderId, Vote};
 use quorate_core::log::{Log, next_index};
-use quorate_core::message::{AppendReply, PurgeWatermark, Ticket, Transfer, VoteReply, VoteRequest};
+use quorate_core::message::{
+    AppendReply, DonorLog, EntryIds, FetchRequest, PurgeWatermark, Ticket, Transfer, VoteReply, VoteRequest,
+};
 use quorate_core::{Membership, Placed};
 
 pub type Config<L> = Placed<<L as RaftLeaderId>::Committed, u64>;
@@ -55,6 +57,19 @@ impl<L: Ids> Entry<L> {
     pub fn view(&self) -> EntryView<'_, L> {
         EntryView { id: &self.id, print: self.payload.print(), config: self.config() }
     }
+}
+
+/// The ids of consecutive entries from the index `first` on, and the memberships among them.
+pub fn ids_of<L: Ids>(first: u64, entries: &[Entry<L>]) -> (EntryIds<L::Committed>, Vec<Config<L>>) {
+    let mut ids = EntryIds::empty(first);
+    let mut memberships = Vec::new();
+    for entry in entries {
+        ids.push(entry.id.clone()).unwrap();
+        if let Payload::Config(membership) = &entry.payload {
+            memberships.push(Placed::new(Some(entry.id.clone()), membership.clone()));
+        }
+    }
+    (ids, memberships)
 }
 
 /// A write to a disk.
@@ -186,6 +201,16 @@ pub enum Body<L: Ids> {
     },
     /// What log-only voters may purge. There is no response.
     Watermark(PurgeWatermark<L>),
+    /// A fetch, and what a donor sends for it. No node waits for these.
+    Fetch(FetchRequest<L::Committed>),
+    FetchedEntries {
+        donor: DonorLog<L>,
+        entries: Vec<Entry<L>>,
+    },
+    FetchedSnapshot {
+        vote: Vote<L>,
+        image: Image<L>,
+    },
     VoteReply(VoteReply<L>),
     AppendReply(AppendReply<L>),
     SnapshotReply(Vote<L>),
@@ -291,6 +316,18 @@ impl<L: Ids> fmt::Display for Body<L> {
                 write!(f, "snapshot {} {}", vote.leader_id, Opt(image.last.as_ref()))
             }
             Body::Watermark(mark) => write!(f, "watermark {} below {}", mark.vote.leader_id, mark.end),
+            Body::Fetch(request) => write!(f, "fetch after {}", Opt(request.ids.last())),
+            Body::FetchedEntries { donor, entries } => write!(
+                f,
+                "supply {} prev={} {} last={}",
+                donor.vote,
+                Opt(donor.prev.as_ref()),
+                Entries(entries),
+                donor.last
+            ),
+            Body::FetchedSnapshot { vote, image } => {
+                write!(f, "supply {vote} snapshot {}", Opt(image.last.as_ref()))
+            }
             Body::VoteReply(reply) => {
                 let word = if reply.granted { "granted" } else { "refused" };
                 write!(f, "{word} {} last={}", reply.vote, Opt(reply.last.as_ref()))

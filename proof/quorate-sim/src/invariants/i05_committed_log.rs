@@ -48,7 +48,7 @@ impl<L: Ids> CommittedLog<L> {
         self.entries.push(Committed { id: entry.id.clone(), by: by.clone(), print: entry.print, chain });
     }
 
-    /// `node` permanently removes this entry, for a leader that it follows.
+    /// `node` permanently removes this entry, for a leader that it follows, or for the author of a log that it fetches.
     ///
     /// A leader of an earlier term than the commit may still remove the entry from a node that the quorum did not need
     /// (seed 1093831): leaders in between had the entry, and committed it elsewhere.
