@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-pub use self::copies::{with_copy, write_copy};
+pub use self::copies::CopyThread;
 use crate::Host;
 
 /// The least memory for which the buffers are sized, in bytes. With less, the largest request would not fit.

@@ -60,7 +60,7 @@ use crate::state::records::replicated_metadata::ReplicatedMetadata;
 use crate::state::replicated::stores::StoreFolders;
 use crate::state::replicated::stores::{CurrentStore, Prepared, ShownStore, StoreLocation};
 use quorate_host::hand_tasks_over;
-use quorate_host::memory::with_copy;
+use quorate_host::memory::CopyThread;
 
 /// The replicated state, shared between the library, which applies entries, and callers that wait for them.
 pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
@@ -68,7 +68,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     pub(crate) backing: Backing,
     position: RwLock<AppliedPosition<C>>,
     /// The latest requests of callers. Only the task that applies entries changes them.
-    sessions: Mutex<ClientSessions>,
+    sessions: Arc<Mutex<ClientSessions>>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<LogId<C>>>,
     /// The index after which the present state has seen each entry exactly once, so that its feeds are complete.
@@ -165,7 +165,7 @@ impl<C: NodeTypes> ReplicatedState<C> {
             application,
             backing,
             position: RwLock::new(position),
-            sessions: Mutex::new(sessions.into()),
+            sessions: Arc::new(Mutex::new(sessions.into())),
             loaded: AtomicU64::new(index_of(applied.as_ref())),
             applied: watch::Sender::new(applied),
             failure: OnceLock::new(),
@@ -398,7 +398,8 @@ impl<C: NodeTypes> ReplicatedState<C> {
     /// Freezes the current state. Call this from the task that applies entries, so that none is applied at the
     /// same time.
     pub(crate) fn freeze(&self) -> FrozenState<C> {
-        let sessions = with_copy(self.session_bytes(), || Sessions::clone(&self.sessions.lock()));
+        let table = self.sessions.clone();
+        let sessions = CopyThread::for_copy(self.session_bytes()).run(move || Sessions::clone(&table.lock()));
         let write = self.call(|| self.application.freeze());
         let write = self.backing.watch_view(write);
         FrozenState { position: self.position(), sessions, write }

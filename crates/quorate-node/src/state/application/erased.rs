@@ -11,7 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, TryLockError, TryLock
 
 use quorate::rt::nonpoison::Mutex;
 use quorate_codec::Outline;
-use quorate_host::memory::{with_copy, write_copy};
+use quorate_host::memory::CopyThread;
 
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, Encoding, LogCommand, SessionReply, unpanicked};
@@ -192,7 +192,7 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
 
 /// The state of an application, which callers read while commands are applied.
 pub struct ApplicationState<S> {
-    machine: RwLock<S>,
+    machine: Arc<RwLock<S>>,
     pub(crate) transactions: TransactionLock,
     /// The index of the last command or snapshot. It changes only while readers are locked out.
     index: AtomicU64,
@@ -218,7 +218,7 @@ impl<S: StateMachine> ApplicationState<S> {
             uses_time: machine.uses_time(),
             memory_bytes: Mutex::new(StateMachine::memory_bytes(&machine)),
             input_bytes: 0.into(),
-            machine: RwLock::new(machine),
+            machine: Arc::new(RwLock::new(machine)),
             transactions: TransactionLock::default(),
             index: 0.into(),
             expected_index: 0.into(),
@@ -253,7 +253,8 @@ impl<S: StateMachine> ApplicationState<S> {
 
     /// The state, if there is no other reference to it.
     pub(crate) fn into_inner(self: Arc<Self>) -> Option<S> {
-        Arc::into_inner(self).map(|state| state.machine.into_inner().unwrap_or_else(PoisonError::into_inner))
+        let machine = Arc::into_inner(Arc::into_inner(self)?.machine)?;
+        Some(machine.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Replaces the state.
@@ -272,9 +273,12 @@ impl<S: StateMachine> ApplicationState<S> {
         self.machine.read().ok()
     }
 
-    /// The size to assume for a frozen copy.
-    fn copy_bytes(&self) -> u64 {
-        self.input_bytes.load(Ordering::Relaxed)
+    /// Calls `freeze`. Also returns the thread on which to use the result.
+    fn copy<T: Send + 'static>(&self, freeze: fn(&S) -> T) -> (T, CopyThread) {
+        let thread = CopyThread::for_copy(self.input_bytes.load(Ordering::Relaxed));
+        let machine = self.machine.clone();
+        let frozen = thread.run(move || freeze(&machine.read().unwrap_or_else(PoisonError::into_inner)));
+        (frozen, thread)
     }
 }
 
@@ -377,34 +381,34 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_with(&self, scratch: Option<Arc<Scratch>>) -> WriteSnapshot {
-        let bytes = self.copy_bytes();
-        let mut frozen = Some(with_copy(bytes, || self.read().freeze()));
+        let (frozen, thread) = self.copy(S::freeze);
+        let mut frozen = Some(frozen);
         Box::new(move |out| {
             if let Some(written) = frozen.as_ref().and_then(|frozen| S::write_and_keep(frozen, out)) {
                 return written;
             }
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
-            let scratch = scratch.as_deref().unwrap_or(&in_memory);
-            write_copy(bytes, out, |out| S::write_snapshot_streamed(frozen, out, scratch))
+            let scratch = scratch.clone();
+            thread.write(out, move |out| {
+                S::write_snapshot_streamed(frozen, out, scratch.as_deref().unwrap_or(&in_memory))
+            })
         })
     }
 
     fn check_savable(&self) -> io::Result<()> {
+        let (frozen, thread) = self.copy(S::freeze);
         let scratch = self.scratch.lock().clone();
-        with_copy(self.copy_bytes(), || {
-            let frozen = self.read().freeze();
-            S::check_savable(frozen, scratch.as_deref().unwrap_or(&in_memory))
-        })
+        thread.run(move || S::check_savable(frozen, scratch.as_deref().unwrap_or(&in_memory)))
     }
 
     fn freeze_compared(&self) -> WriteSnapshot {
-        let bytes = self.copy_bytes();
-        let mut frozen = Some(with_copy(bytes, || for_comparison(|| self.read().freeze())));
+        let (frozen, thread) = self.copy(|state| for_comparison(|| state.freeze()));
+        let mut frozen = Some(frozen);
         Box::new(move |out| {
             let frozen = frozen.take().ok_or_else(|| io::Error::other("this view is used up"))?;
             let frozen = frozen.map_err(io::Error::other)?;
             let write = if S::IS_ORDERED { S::write_compared_in_order } else { S::write_compared };
-            write_copy(bytes, out, |out| for_comparison(|| write(frozen, out)).map_err(io::Error::other)?)
+            thread.write(out, move |out| for_comparison(|| write(frozen, out)).map_err(io::Error::other)?)
         })
     }
 
@@ -417,9 +421,8 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 
     fn freeze_fields(&self) -> Box<dyn FnOnce() -> Option<Outline>> {
-        let bytes = self.copy_bytes();
-        let frozen = with_copy(bytes, || self.read().freeze());
-        Box::new(move || with_copy(bytes, || S::field_digests(frozen)))
+        let (frozen, thread) = self.copy(S::freeze);
+        Box::new(move || thread.run(move || S::field_digests(frozen)))
     }
 
     fn dropped_fields(&self) -> &'static [&'static str] {
