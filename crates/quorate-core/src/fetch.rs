@@ -33,8 +33,13 @@ pub enum Supply {
     },
     /// Open the newest snapshot, and send it with the [`vote`](Replica::vote) that this node has after that.
     Snapshot,
-    /// This log is not greater, or its next entries cannot be read yet. Or they are purged, and this node has no state.
-    Nothing,
+    /// This log is not greater. The fetch is complete.
+    UpToDate,
+    /// The next entries are not written yet. The fetcher should ask again.
+    NotYet,
+    /// This log lacks an entry that the fetcher knows to be committed. Or its next entries are purged, and this node has no state. The
+    /// fetcher needs another donor.
+    Unable,
 }
 
 /// Why a node does not take fetched entries or a fetched snapshot.
@@ -55,13 +60,16 @@ pub enum FetchRefusal {
 impl<L: RaftLeaderId> Replica<L> {
     // --- Fetcher.
 
-    /// Describes this log to a donor. Repeat the request until the donor has [nothing](Supply::Nothing) more.
+    /// Describes this log to a donor. Repeat the request until this log is [up to date](Supply::UpToDate).
+    ///
+    /// Stay with the donor that has the greatest log. This log can be smaller between two responses, so two donors could undo each
+    /// other's entries.
     ///
     /// A node that has lost entries must not fetch. A part of the log may have an old membership in which it is a quorum on its own, and
     /// only the commit index of a leader keeps it from campaigning then.
     pub fn fetch_request(&self) -> FetchRequest<L::Committed> {
         let uncommitted = self.log.runs().filter(|last| Some(*last) > self.committed.as_ref());
-        FetchRequest { ids: self.committed.iter().chain(uncommitted).cloned().collect() }
+        FetchRequest { committed: self.committed.clone(), uncommitted: uncommitted.cloned().collect() }
     }
 
     /// Handles entries from a donor, with the memberships among them. Returns the first index of the new entries, which are queued for the
@@ -182,16 +190,20 @@ impl<L: RaftLeaderId> Replica<L> {
 
     /// What this node can send to a fetcher. A donor does not change, and remembers nothing.
     pub fn supply(&self, request: &FetchRequest<L::Committed>) -> Supply {
-        if self.log.last() <= request.ids.last() {
-            return Supply::Nothing;
+        if self.log.last() <= request.last() {
+            return Supply::UpToDate;
+        }
+        // The request does not show where such a log parts from this one. The fetcher would get entries that it has, again and again.
+        if request.committed.as_ref().is_some_and(|committed| !self.log.has(committed)) {
+            return Supply::Unable;
         }
 
-        let first = self.log.shared_end(&request.ids);
+        let first = self.log.shared_end(&request.uncommitted).max(next_index(request.committed.as_ref()));
         if first < self.log.first_index() {
-            return if self.is_log_only() { Supply::Nothing } else { Supply::Snapshot };
+            return if self.is_log_only() { Supply::Unable } else { Supply::Snapshot };
         }
         let end = self.readable_end.min(first.saturating_add(self.options.payload_entries_max.max(1)));
-        if first < end { Supply::Entries { first, end } } else { Supply::Nothing }
+        if first < end { Supply::Entries { first, end } } else { Supply::NotYet }
     }
 
     /// Describes this log to a fetcher, after these entries were read from it. `None` if the log no longer has them: send nothing then.

@@ -139,8 +139,17 @@ pub struct Transfer<L: RaftLeaderId> {
 /// A node asks a donor for the entries of a greater log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchRequest<C: RaftCommittedLeaderId> {
-    /// The last committed entry of the fetcher, and then the last entry of each leader after it.
-    pub ids: Vec<LogId<C>>,
+    /// The last entry that the fetcher knows to be committed.
+    pub committed: Option<LogId<C>>,
+    /// The last entry of each leader after that one.
+    pub uncommitted: Vec<LogId<C>>,
+}
+
+impl<C: RaftCommittedLeaderId> FetchRequest<C> {
+    /// The last entry of the fetcher's log.
+    pub fn last(&self) -> Option<&LogId<C>> {
+        self.uncommitted.last().or(self.committed.as_ref())
+    }
 }
 
 /// What a donor sends with its entries.

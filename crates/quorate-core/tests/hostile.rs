@@ -281,9 +281,11 @@ fn a_leader_fetches_no_entry_of_its_own_term() {
 #[test]
 fn a_donor_offers_only_what_it_can_read_for_any_request() {
     let replica = follower();
-    let supply = |ids: &[LogId<L>]| replica.supply(&FetchRequest { ids: ids.to_vec() });
-    assert_eq!(supply(&[]), Supply::Entries { first: 0, end: 6 });
-    assert_eq!(supply(&[id(1, 3)]), Supply::Entries { first: 4, end: 6 });
-    assert_eq!(supply(&[id(1, u64::MAX), id(1, 0)]), Supply::Nothing);
-    assert_eq!(supply(&[id(2, 0)]), Supply::Nothing);
+    let supply =
+        |committed, ids: &[LogId<L>]| replica.supply(&FetchRequest { committed, uncommitted: ids.to_vec() });
+    assert_eq!(supply(None, &[]), Supply::Entries { first: 0, end: 6 });
+    assert_eq!(supply(Some(id(1, 1)), &[id(1, 3)]), Supply::Entries { first: 4, end: 6 });
+    assert_eq!(supply(Some(id(0, 3)), &[]), Supply::Unable);
+    assert_eq!(supply(None, &[id(1, u64::MAX), id(1, 0)]), Supply::NotYet);
+    assert_eq!(supply(None, &[id(2, 0)]), Supply::UpToDate);
 }

@@ -91,7 +91,9 @@ impl<L: Ids> Cluster<L> {
                         author.as_ref() <= Some(&leader),
                         "I9: {id} truncates for a log that is newer than its vote"
                     );
-                    let leader = author.unwrap_or(leader);
+                    // An author that is older than the replaced log excuses nothing.
+                    let newest = entries.back().map(|last| last.id.leader_id.clone());
+                    let leader = if author.is_some() { author.max(newest).unwrap() } else { leader };
                     for entry in entries.iter().filter(|entry| entry.id.index >= keep) {
                         self.oracle.committed_log.removed(id, &entry.id, &leader);
                     }

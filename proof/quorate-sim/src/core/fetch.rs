@@ -82,7 +82,8 @@ impl<L: Ids> Cluster<L> {
     pub(crate) fn supply_begin(&mut self, id: u64, fetcher: u64, request: &FetchRequest<L::Committed>) {
         let node = self.node(id);
         match node.replica.supply(request) {
-            Supply::Nothing => {}
+            Supply::UpToDate | Supply::NotYet => {}
+            Supply::Unable => self.tell(id, || format!("{id} cannot supply {fetcher}")),
             Supply::Entries { first, end } => {
                 within(id, "entries for a fetcher", end - first, self.options.payload_entries_max.max(1));
                 let entries: Option<Vec<_>> =

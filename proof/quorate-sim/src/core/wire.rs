@@ -316,7 +316,7 @@ impl<L: Ids> fmt::Display for Body<L> {
                 write!(f, "snapshot {} {}", vote.leader_id, Opt(image.last.as_ref()))
             }
             Body::Watermark(mark) => write!(f, "watermark {} below {}", mark.vote.leader_id, mark.end),
-            Body::Fetch(request) => write!(f, "fetch after {}", Opt(request.ids.last())),
+            Body::Fetch(request) => write!(f, "fetch after {}", Opt(request.last())),
             Body::FetchedEntries { donor, entries } => write!(
                 f,
                 "supply {} prev={} {} last={}",
