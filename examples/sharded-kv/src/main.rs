@@ -41,6 +41,9 @@ enum Subcommand {
 }
 
 fn main() -> ExitCode {
+    // By default, mimalloc keeps free pages for several seconds. In that time, a busy node frees a third of the smallest budget.
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
+
     let Ok(range_bytes) = std::env::var(RANGE_BYTES_VARIABLE).map_or(Ok(RANGE_BYTES), |text| text.parse())
     else {
         eprintln!("error: {RANGE_BYTES_VARIABLE} is not a number; set it to a size in bytes");
