@@ -1,6 +1,6 @@
 //! The act `planned-stop`: clients behind a load balancer lose no request while a member of a healthy cluster leaves.
 //!
-//! Each member has one client, which stands for a connection of the load balancer. A connection that is refused loses no request, because
+//! Each member has one client, which models a connection of the load balancer. A connection that is refused loses no request, because
 //! the load balancer then tries another member. A request that was sent is never repeated.
 
 use std::io;
