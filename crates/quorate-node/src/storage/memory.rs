@@ -203,7 +203,8 @@ impl Memory {
             }
             None => {
                 // The allocator keeps the memory of expired keys. If that counted, a shorter retention would stop all commands.
-                let known = self.keys.peak_bytes().saturating_add(usage.session_bytes);
+                // It also keeps the copy of the sessions that the last snapshot has made.
+                let known = self.keys.peak_bytes().saturating_add(usage.session_bytes.saturating_mul(2));
                 (usage.process_bytes.saturating_sub(known), UNSIZED_PERCENT, UNSIZED_ADVICE)
             }
         }
@@ -262,7 +263,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn without_a_size_the_process_counts_but_not_its_keys_and_sessions() {
         assert!(!memory(None, 250).is_full());
-        let memory = memory(None, 310);
+        let memory = memory(None, 320);
         memory.record_sessions(10);
         assert!(memory.alarm().unwrap().contains("reports no size"));
         for (kept, expired) in [(20, 30), (0, 0)] {

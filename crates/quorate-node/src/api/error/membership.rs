@@ -160,7 +160,7 @@ pub enum MembershipError {
     HasReplicas {
         /// The node.
         id: NodeId,
-        /// Number of groups that keep it from leaving. Zero if the timeout has ended between their moves and the removal.
+        /// Number of groups that keep it from leaving. Zero if the timeout has ended, and none is known.
         count: u64,
         /// Up to 20 of them.
         groups: Vec<u64>,
@@ -189,7 +189,7 @@ impl fmt::Display for Groups<'_> {
 
 fn replicas_text(count: u64, groups: &[u64], is_moving: bool) -> String {
     if count == 0 {
-        return "is still a member: the timeout has ended between the moves of its replicas and its removal; repeat this".to_owned();
+        return "is still a member: the timeout has ended before its removal; repeat this".to_owned();
     }
     format!("holds replicas of {}; {}", Groups(count, groups), advice_for_replicas(is_moving))
 }
