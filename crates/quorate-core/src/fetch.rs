@@ -57,6 +57,19 @@ pub enum FetchRefusal {
     Impossible(&'static str),
 }
 
+impl FetchRefusal {
+    /// A text for the caller's log.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Outdated => "this log has changed since the request",
+            Self::ConflictsWithCommit => "the donor's log conflicts with a committed entry",
+            Self::LeaderIsAlive => "the lease of this node's leader has not ended",
+            Self::Installing => "a snapshot is being installed",
+            Self::Impossible(reason) => reason,
+        }
+    }
+}
+
 impl<L: RaftLeaderId> Replica<L> {
     // --- Fetcher.
 

@@ -129,7 +129,7 @@ impl<L: RaftLeaderId> Replica<L> {
         // unable to finish one.
         let is_changing = self.is_changing() || self.goal.is_some();
         let are_equal = self.voter_attributes.is_empty() && !self.effective().is_last_resort(&self.id);
-        if are_equal || is_leaving || is_changing && !self.is_log_only() {
+        if are_equal || is_leaving || (is_changing || self.is_steered) && !self.is_log_only() {
             return;
         }
         let timeout = self.options.election_timeout_max;

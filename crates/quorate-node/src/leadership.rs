@@ -3,8 +3,18 @@
 //! The *known* leader is the last one that the library has reported, or none if that one is log-only; [`retry`] sends requests there. It is
 //! *confirmed* while this node has had [`contact`] with it within an election timeout; the leader itself needs responses of a quorum.
 //! A log-only leader can be confirmed too, although it is not the known one.
-//! [`progress`] is a leader's view of its followers, [`connection`] notices a leader's crash, and [`transfer`] gives leadership away.
-//! [`eligibility`] decides which members should lead. [`links`] finds links that only half work, and moves leadership away from them.
+//! [`progress`] is a leader's view of its followers.
+//!
+//! One [`policy`] decides who should lead, and one task acts on it, in [`steering`]. The rest only supplies facts:
+//!
+//! | module | finds out |
+//! |---|---|
+//! | [`eligibility`] | the health of the disks, the state and the certificate |
+//! | [`links`] | which links only half work |
+//! | [`connection`] | that the leader has crashed |
+//! | [`reports`] | how fit the other voters are |
+//! | [`situation`] | what all that means in the terms of the policy |
+//! | [`requests`] | that an operator, a stop or a removal needs another leader |
 
 mod catch_up;
 pub(crate) mod connection;
@@ -12,9 +22,13 @@ mod contact;
 pub(crate) mod eligibility;
 mod lasting;
 pub(crate) mod links;
+pub(crate) mod policy;
 mod progress;
+pub(crate) mod reports;
+pub(crate) mod requests;
 mod retry;
-pub(crate) mod transfer;
+pub(crate) mod situation;
+pub(crate) mod steering;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -98,7 +112,7 @@ impl Leadership {
     }
 
     fn publish(&self, leader: Option<&LeaderIdOf<NodeConfig>>, members: &StoredMembership) {
-        // A log-only member leads only until another one has caught up, and accepts nothing.
+        // Before cluster version 6, a log-only member may lead. It does so only until another one has caught up, and accepts nothing.
         let (own, settings) = (self.local.id(), &self.local.state().members().settings);
         let leader = leader.filter(|leader_id| match leader_id.node_id == own {
             true => !self.local.is_log_only(),

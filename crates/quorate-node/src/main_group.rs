@@ -9,6 +9,7 @@
 
 mod call_handler;
 mod disk_checks;
+mod log_fetch;
 mod raft_handler;
 
 use std::io;
@@ -21,6 +22,7 @@ use quorate_grpc::{Incoming, Transport};
 use tokio::sync::oneshot;
 
 use self::call_handler::{PeerCallHandler, Reporter};
+use self::log_fetch::LogFetch;
 use self::raft_handler::RaftRequests;
 use crate::api::alarm::AlarmChecks;
 use crate::api::attributes::AttributesChange;
@@ -41,7 +43,10 @@ use crate::leadership::Leadership;
 use crate::leadership::connection::LeaderConnection;
 use crate::leadership::eligibility::Eligibility;
 use crate::leadership::links::Links;
-use crate::leadership::transfer::LeadershipTransfer;
+use crate::leadership::reports::Reports;
+use crate::leadership::requests::TransferRequests;
+use crate::leadership::situation::Observer;
+use crate::leadership::steering::Steering;
 use crate::members::MembershipChanger;
 use crate::members::version::VersionRaiser;
 use crate::network::certificates::Certificates;
@@ -85,7 +90,9 @@ pub(crate) struct MainGroup {
     pub(crate) foreign_nodes: Arc<ForeignNodes>,
     pub(crate) eligibility: Arc<Eligibility>,
     pub(crate) links: Arc<Links>,
-    pub(crate) transfer: Arc<LeadershipTransfer>,
+    pub(crate) reports: Arc<Reports>,
+    pub(crate) steering: Arc<Steering>,
+    pub(crate) transfer: Arc<TransferRequests>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) time: Arc<ClusterTime>,
     pub(crate) proposals: Arc<Proposals>,
@@ -99,6 +106,7 @@ pub(crate) struct MainGroup {
     pub(crate) log_repair: Arc<LogRepair>,
     pub(crate) state_repair: Arc<StateRepair>,
     pub(crate) verifier: Arc<Verifier>,
+    pub(crate) fetch: LogFetch,
     pub(crate) clock_drift: ClockDriftMonitor,
     pub(crate) queries: ApplicationQueries,
     pub(crate) checks: AlarmChecks,
@@ -118,7 +126,7 @@ impl MainGroup {
             repair,
             probes,
             transport,
-            reports,
+            reports: handshakes,
             certificates,
             clock,
         } = parts;
@@ -131,7 +139,7 @@ impl MainGroup {
         let peers = Arc::new(Peers::new(transport, election_max));
         let leadership = Arc::new(Leadership::new(local.clone(), peers.clone(), options.limits.learner_lag));
         let foreign_nodes =
-            Arc::new(ForeignNodes::new(local.clone(), peers.clone(), reports, seed_addrs.clone()));
+            Arc::new(ForeignNodes::new(local.clone(), peers.clone(), handshakes, seed_addrs.clone()));
         let history_store = Arc::new(HistoryStore::new(local.clone(), peers.clone(), space.clone()));
         let eligibility = Arc::new(Eligibility::new(
             local.clone(),
@@ -143,12 +151,22 @@ impl MainGroup {
             certificates,
             history_store.clone(),
         ));
-        let transfer = Arc::new(LeadershipTransfer::new(
+        let links =
+            Arc::new(Links::new(local.clone(), leadership.clone(), peers.clone(), eligibility.clone()));
+
+        // Who should lead.
+        let reports = Arc::new(Reports::new(local.clone(), peers.clone(), links.clone()));
+        let steering = Arc::new(Steering::new(
             local.clone(),
             leadership.clone(),
-            peers.clone(),
             eligibility.clone(),
+            reports.clone(),
+            history_store.clone(),
+            Observer::new(local.clone(), leadership.clone(), eligibility.clone(), links.clone()),
         ));
+        let (transfer, steer) =
+            TransferRequests::new(local.clone(), leadership.clone(), eligibility.clone(), steering.clone());
+        let transfer = Arc::new(transfer);
 
         // Reads and writes.
         let reads = Arc::new(Reads::new(local.clone(), leadership.clone(), peers.clone()));
@@ -204,7 +222,7 @@ impl MainGroup {
             reads.clone(),
             backups.clone(),
             snapshots,
-            log,
+            log.clone(),
         ));
         let verifier = Verifier::new(
             local.clone(),
@@ -217,11 +235,20 @@ impl MainGroup {
 
         // The library must know whether this node is log-only before it runs.
         eligibility.update_voter_attributes();
+        steering.take_charge();
         local.raft().run();
+        local.lifecycle().spawn(steer);
 
         // No other component uses these.
-        let links =
-            Arc::new(Links::new(local.clone(), leadership.clone(), peers.clone(), eligibility.clone()));
+        let fetch = LogFetch {
+            local: local.clone(),
+            peers: peers.clone(),
+            steering: steering.clone(),
+            space: space.clone(),
+            state_repair: state_repair.clone(),
+            verifier: verifier.clone(),
+            log,
+        };
         let clock_drift = ClockDriftMonitor::new(local.clone(), peers.clone());
         let queries =
             ApplicationQueries::new(local.clone(), leadership.clone(), peers.clone(), repair.clone());
@@ -243,6 +270,8 @@ impl MainGroup {
             foreign_nodes,
             eligibility,
             links,
+            reports,
+            steering,
             transfer,
             reads,
             time,
@@ -257,6 +286,7 @@ impl MainGroup {
             log_repair,
             state_repair,
             verifier,
+            fetch,
             clock_drift,
             queries,
             checks: AlarmChecks::default(),
@@ -277,7 +307,7 @@ impl MainGroup {
             self.local.clone(),
             self.leadership.clone(),
             self.leader_connection(),
-            self.eligibility.clone(),
+            self.steering.clone(),
             self.log_repair.clone(),
             self.state_repair.clone(),
             self.verifier.clone(),
@@ -321,12 +351,11 @@ impl MainGroup {
         self.spawn(|group| async move { group.clock_drift.compare().await });
         self.spawn(|group| async move { group.eligibility.keep_current().await });
         self.spawn(|group| async move { group.eligibility.keep_watching_progress().await });
-        self.spawn(|group| async move { group.eligibility.keep_giving_way().await });
-        self.spawn(|group| async move { group.transfer.keep_leader_healthy().await });
+        self.spawn(|group| async move { group.reports.keep_exchanging().await });
+        self.spawn(|group| async move { group.fetch.keep_fetching().await });
         self.spawn(|group| async move { group.leader_connection().keep_watching().await });
         self.spawn(|group| async move { group.leadership.keep_sampling_lag().await });
         self.spawn(|group| async move { group.links.keep_probing().await });
-        self.spawn(|group| async move { group.links.keep_leader_linked().await });
         self.spawn(|group| async move { group.links.keep_asking_for_space().await });
         self.spawn(|group| async move { group.members.keep_rule().await });
         self.spawn(|group| async move { group.version.keep_raising().await });
@@ -362,7 +391,7 @@ impl MainGroup {
     }
 
     fn leader_connection(&self) -> LeaderConnection {
-        LeaderConnection::new(self.local.clone(), self.peers.clone())
+        LeaderConnection::new(self.local.clone(), self.peers.clone(), self.reports.clone())
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F) {

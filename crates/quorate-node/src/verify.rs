@@ -34,7 +34,7 @@ use crate::api::verification::{Divergence, DivergenceKind, RefillError};
 use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
-use crate::leadership::transfer::LeadershipTransfer;
+use crate::leadership::requests::TransferRequests;
 use crate::repair::state_refill::StateRepair;
 use crate::state::checks::audit::{Audited, OrderDifference};
 use crate::state::checks::divergences::MAIN;
@@ -90,7 +90,7 @@ pub(crate) trait VerifiedGroups: Send + Sync {
 pub(crate) struct Verifier {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
-    transfer: Arc<LeadershipTransfer>,
+    transfer: Arc<TransferRequests>,
     backups: Arc<BackupTaker>,
     state_repair: Arc<StateRepair>,
     groups: OnceLock<Box<dyn VerifiedGroups>>,
@@ -119,7 +119,7 @@ impl Verifier {
     pub(crate) fn new(
         local: Arc<LocalMember>,
         peers: Arc<Peers>,
-        transfer: Arc<LeadershipTransfer>,
+        transfer: Arc<TransferRequests>,
         backups: Arc<BackupTaker>,
         state_repair: Arc<StateRepair>,
         options: &Builder,

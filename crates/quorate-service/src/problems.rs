@@ -97,7 +97,7 @@ impl<'a> Reports<'a> {
                 "{start}. If the data is lost, see Quorate's docs/how-to/groups.md#recover-groups-without-a-quorum."
             ),
             _ if cannot_commit => format!("{start}, or check the network."),
-            _ => format!("{start}, or replace {them}."),
+            _ => format!("{start}, or check the network. If the data is lost, replace {them}."),
         });
         Some(Problem { is_fault: missed > 0 || cannot_commit || has_lasted, text: sentences.join(" ") })
     }
@@ -123,10 +123,11 @@ impl<'a> Reports<'a> {
         running.map(|member| member.id).filter(is_absent).collect()
     }
 
-    /// A member that the leader has just heard works, even if it cannot be reached from here.
+    /// A member that the leader or another voter has just heard works, even if it cannot be reached from here.
     fn is_silent(&self, member: &MemberStatus) -> bool {
         let is_heard = member.leader || member.last_contact_ms.is_some_and(|ms| ms < CONTACT_MS_MAX);
-        !is_heard && self.nodes.iter().all(|node| node.id != member.id)
+        let is_running = self.quorum.is_some_and(|quorum| quorum.running.contains(&member.id));
+        !is_heard && !is_running && self.nodes.iter().all(|node| node.id != member.id)
     }
 
     fn quorum_consequence(&self, cannot_commit: bool, has_no_successor: bool) -> Option<&'static str> {

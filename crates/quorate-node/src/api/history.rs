@@ -85,6 +85,11 @@ pub(crate) enum EventKind {
         member: NodeId,
         term: u64,
     },
+    /// The node that records this has tried to give its leadership of this term away.
+    GaveWay {
+        term: u64,
+        reason: String,
+    },
     Added {
         member: NodeId,
         kind: MemberKind,

@@ -2,7 +2,7 @@
 //!
 //! `observe/` fills in [`Status`] and [`QuorumStatus`], and `leadership/progress.rs` fills in [`Members`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quorate_grpc::{Traffic, TransportMetrics};
@@ -171,6 +171,9 @@ pub struct QuorumStatus {
     /// The program of each member that responded to a [survey](crate::Node::survey).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<NodeId, Program>,
+    /// Voters that are known to run, although a link to them may be cut: other voters have passed on their recent reports.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub running: BTreeSet<NodeId>,
     /// The cluster version, and when it rises. Only a [survey](crate::Node::survey) has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_version: Option<ClusterVersionStatus>,

@@ -1,7 +1,7 @@
 //! The table of the calls between nodes, other than those of Raft.
 //!
 //! Each row becomes a type that implements [`Call`]. A caller names that type in `Peers::ask`, and the handler
-//! implements [`Serve`] for it. So a search for `calls::Reach` finds both ends of that call, and the compiler checks
+//! implements [`Serve`] for it. So a search for `calls::Health` finds both ends of that call, and the compiler checks
 //! their types against the row.
 //!
 //! A *topic* is a call that has its own call kind in the transport, and usually a JSON response. All `PeerRequest`s share one kind.
@@ -75,7 +75,7 @@ calls! {
         /// A query of the application. Both directions are its own bytes.
         Application = 102, Bulk, Members: Bytes as Opaque => Bytes as Opaque;
 
-        /// The other voters that a node reaches, and that would vote.
+        /// The other voters that a node reaches, and that would vote. Only release 0.1.5 asks this.
         Reach = 103, Bulk, Members: () as Empty => BTreeSet<NodeId> as Json;
 
         /// The clocks of a node. The request has the caller's record of the cluster time.
@@ -97,7 +97,7 @@ calls! {
         Link = 114, NewConnection, Members:
             Option<(NodeId, Member)> as PaddedJson => Result<ProbeReply, String> as PaddedJson;
 
-        /// As [`Reach`], by probes. The call must not wait behind an entry that is stuck.
+        /// As [`Reach`], by probes. Only release 0.1.5 asks this.
         LinkedVoters = 115, Control, Members: () as Empty => BTreeSet<NodeId> as Json;
 
         /// Why the leader cannot commit, if it cannot.
@@ -118,12 +118,18 @@ calls! {
         /// Tells that the member with this id has stopped.
         Stopped = 121, Bulk, Members: NodeId as Json => () as Json;
 
-        /// As [`LinkedVoters`] for these members, the node itself included, if they have disk space.
+        /// Those of these members that pass a probe of the node, would vote, and have disk space. The node itself may be one.
         LinkedWithSpace = 122, Control, Members: BTreeSet<NodeId> as Json => BTreeSet<NodeId> as Json;
 
         /// Tells a member that the leader is about to remove it. The request says whether others leave too. The response is false while
         /// the member waits for its clients to leave.
         PrepareRemoval = 123, Control, Members: bool as Json => bool as Json;
+
+        /// Exchanges reports on the fitness of the voters. `leadership/reports.rs` encodes them.
+        Reports = 124, Control, Members: Bytes as Opaque => Bytes as Opaque;
+
+        /// Entries of a greater log. `main_group/log_fetch.rs` encodes both directions. Only from cluster version 6 on.
+        Fetch = 125, Bulk, Members: Bytes as Opaque => Bytes as Opaque;
     }
 
     // All requests have the kind `CALL_KIND`. Each is the variant of `PeerRequest` with its name, in postcard.

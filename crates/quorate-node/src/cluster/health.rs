@@ -30,8 +30,6 @@ pub(crate) enum HealthCondition {
     ReplayMismatch,
     /// Its link with the leader is broken. Either end may be at fault, so the member reports this only to that leader.
     BrokenLink,
-    /// It is preferred, but has no working links to a quorum. Only the leader sets this.
-    CannotWin,
     /// Committed entries wait, and its state applies none.
     ApplyStalls,
     /// Its states must not grow. That holds under any leader, so it is no reason to transfer leadership.
@@ -40,11 +38,9 @@ pub(crate) enum HealthCondition {
     KeysFull,
     /// It would lose the election after a transfer. It leads well enough once it is elected, so it need not give leadership away.
     SlowVotes,
-    /// It has stood aside as the leader, and still reaches too few voters with disk space.
-    CutOffFromSpace,
     /// It is about to be removed, and waits for its clients to leave. Unlike a member that is stopping, it still counts as a voter.
     Leaving,
-    /// A reason of a later version.
+    /// A reason of another release.
     #[serde(other)]
     Other,
 }
@@ -91,8 +87,6 @@ impl HealthConditions {
             | HealthCondition::Diverged
             | HealthCondition::ReplayMismatch
             | HealthCondition::BrokenLink
-            | HealthCondition::CannotWin
-            | HealthCondition::CutOffFromSpace
             | HealthCondition::Other => HealthGrade::Impaired,
             HealthCondition::MemoryFull | HealthCondition::KeysFull | HealthCondition::SlowVotes => {
                 HealthGrade::Healthy
@@ -109,6 +103,22 @@ impl HealthConditions {
     /// Whether the member acknowledges entries.
     pub(crate) fn stores(&self) -> bool {
         !self.has(HealthCondition::LogHangs)
+    }
+
+    /// Whether the state of the member applies no entries.
+    pub(crate) fn stands_still(&self) -> bool {
+        self.has(HealthCondition::ApplyStalls) || self.has(HealthCondition::StateHalted)
+    }
+
+    /// Whether the member could bring a follower up to date that needs a snapshot.
+    pub(crate) fn sends_snapshots(&self) -> bool {
+        let obstacles = [HealthCondition::StateDamaged, HealthCondition::StateHangs];
+        !self.stands_still() && !obstacles.into_iter().any(|condition| self.has(condition))
+    }
+
+    /// Whether the member could catch up by a snapshot.
+    pub(crate) fn installs_snapshots(&self) -> bool {
+        !self.has(HealthCondition::ApplyStalls) && !self.has(HealthCondition::StateHangs)
     }
 
     /// Whether the next leader can count on the vote of the member. That leader may need new connections.
@@ -146,8 +156,6 @@ impl fmt::Display for HealthConditions {
             HealthCondition::Diverged => "its state differs from that of the majority",
             HealthCondition::ReplayMismatch => "its state differs from its own past",
             HealthCondition::BrokenLink => "its link with the leader is broken",
-            HealthCondition::CannotWin => "it reaches too few voters",
-            HealthCondition::CutOffFromSpace => "it reaches too few voters with disk space",
             HealthCondition::Other => "see its alarms",
         };
         f.write_str(&self.0.iter().map(text).collect::<Vec<_>>().join(", "))

@@ -21,9 +21,9 @@ use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::messages::{PeerCallError, PurgeWatermark, Redirect};
 use crate::cluster::peers::{Peers, Recipient};
-use crate::leadership::{Leadership, MemberProgress};
+use crate::leadership::Leadership;
 use crate::state::records::quorums::Quorums;
-use crate::state::records::raft_types::{SnapshotMetaOf, Vote};
+use crate::state::records::raft_types::{LogId, SnapshotMetaOf, Vote};
 use quorate_host::Host;
 
 /// Interval at which a log-only node asks what it may purge.
@@ -83,14 +83,18 @@ impl PurgeWatermarks {
 
     /// On a leader: the index below which a quorum holds the log durably, without counting log-only voters.
     pub(crate) fn quorum_watermark(&self) -> Result<PurgeWatermark, Redirect> {
-        let (metrics, members) = (self.local.metrics(), self.local.state().members());
+        let metrics = self.local.metrics();
         if !metrics.state.is_leader() {
             return Err(self.leadership.redirect("it does not lead"));
         }
-        let matched = MemberProgress::of(&metrics).matched;
+
+        let members = self.local.state().members();
         let end = |id: &NodeId| {
-            let last = matched.get(id).filter(|_| !members.settings.of(*id).log_only);
-            last.map_or(0, |last| last.saturating_add(1))
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(id)?);
+            // Until a voter has an entry of this leader, it may fetch a log of an earlier leader, and lose what it has acknowledged.
+            let counts =
+                |last: &LogId| last.leader_id == metrics.vote.leader_id && !members.settings.of(*id).log_only;
+            matched.filter(counts).map_or(0, |last| last.index.saturating_add(1))
         };
         // A successor may continue with the committed membership.
         let memberships = [metrics.membership_config.membership(), members.membership.membership()];

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::member::{Member, NodeId};
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
+use crate::leadership::reports::Reports;
 use crate::state::records::raft_types::NodeConfig;
 use crate::util::backoff::Backoff;
 
@@ -25,11 +26,12 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 pub(crate) struct LeaderConnection {
     local: Arc<LocalMember>,
     peers: Arc<Peers>,
+    reports: Arc<Reports>,
 }
 
 impl LeaderConnection {
-    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>) -> Self {
-        Self { local, peers }
+    pub(crate) fn new(local: Arc<LocalMember>, peers: Arc<Peers>, reports: Arc<Reports>) -> Self {
+        Self { local, peers, reports }
     }
 
     /// Background task: watches the connections with each leader.
@@ -52,7 +54,7 @@ impl LeaderConnection {
     /// Renews the report before a pre-vote. If a proxy between all members restarts, each has lost the leader. A candidate may then be the
     /// first to get through again, while the leader is just as reachable.
     pub(crate) async fn check(&self) {
-        let left = self.local.raft().runtime_config().leader_silence_left();
+        let left = self.local.raft().read_replica(|replica, now| replica.leader_silence_left(now));
         if let Some((id, leader)) = self.leader() {
             // The attempt hangs if the leader is frozen, or its machine is gone. The last report, or its silence, decides then.
             // After a long silence, a short attempt still gives the candidate the time for its own, which would end its pre-vote.
@@ -99,5 +101,6 @@ impl LeaderConnection {
             )
             && !is_connected();
         self.local.raft().runtime_config().leader_reachable(&id, !is_gone);
+        self.reports.notify();
     }
 }

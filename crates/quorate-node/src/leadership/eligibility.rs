@@ -1,17 +1,16 @@
 //! Eligibility to lead: the health conditions of this node, and on a leader those of the other members.
 //!
 //! Raft elects any voter with an up-to-date log, even one whose disk is full. So each node derives its own [`HealthConditions`], and
-//! the leader polls the others. Leadership transfers, election priorities, membership changes, alarms, readiness and the status read
-//! the result here.
+//! the leader polls the others. The policy, membership changes, alarms, readiness and the status read the result here.
 
 pub(crate) mod stalls;
-mod voter_attributes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate::membership::VoterAttributes;
 use quorate::rt::nonpoison::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -37,7 +36,7 @@ use quorate_host::Host;
 use quorate_host::probe::Probes;
 
 /// Maximum interval at which a leader polls the health of the others, and at which changes of attributes take effect.
-pub(crate) const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
+const ASK_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Election timeouts after which a voter that acknowledges no entries does not count for commits.
 pub(crate) const STALL_TIMEOUTS: u32 = 5;
 
@@ -56,8 +55,6 @@ pub(crate) struct Eligibility {
     unapplied: Mutex<Lasting<Option<u64>>>,
     /// The last answer of each member.
     others: Mutex<BTreeMap<NodeId, HealthConditions>>,
-    /// Whether each preferred voter could win an election, by its last probes.
-    could_win: Mutex<BTreeMap<NodeId, bool>>,
 }
 
 impl Eligibility {
@@ -84,7 +81,6 @@ impl Eligibility {
             marks: Mutex::default(),
             unapplied: Mutex::default(),
             others: Mutex::default(),
-            could_win: Mutex::default(),
         }
     }
 
@@ -153,7 +149,6 @@ impl Eligibility {
     fn of(&self, id: NodeId, settings: &ClusterSettings) -> HealthConditions {
         let mut conditions = self.others.lock().get(&id).cloned().unwrap_or_default();
         conditions.set(HealthCondition::LogOnly, settings.of(id).log_only);
-        conditions.set(HealthCondition::CannotWin, self.could_win.lock().get(&id) == Some(&false));
         conditions
     }
 
@@ -165,24 +160,36 @@ impl Eligibility {
         }
     }
 
-    /// The members whose last report to this leader passes `test`. A member that has not answered yet is not among them.
-    pub(crate) fn reporters(&self, test: impl Fn(&HealthConditions) -> bool) -> BTreeSet<NodeId> {
-        self.others.lock().iter().filter(|(_, conditions)| test(conditions)).map(|(id, _)| *id).collect()
+    /// Tells the library which members are log-only, and in which order the voters campaign. This node knows whether it is log-only
+    /// before the settings say so.
+    pub(crate) fn update_voter_attributes(&self) {
+        let members = self.local.state().members();
+        let own_id = self.local.id();
+        let ids = members.settings.members.keys().copied().filter(|id| *id != own_id);
+        let attributes = ids.chain([own_id]).map(|id| {
+            let settings = members.settings.of(id);
+            let log_only = if id == own_id { self.local.is_log_only() } else { settings.log_only };
+            (id, VoterAttributes { log_only, priority: settings.priority.into() })
+        });
+        self.local.raft().runtime_config().voter_attributes(attributes);
     }
 
-    /// Sets whether each preferred voter could win an election. This leader hands over to no other one.
-    pub(super) fn set_could_win(&self, verdicts: BTreeMap<NodeId, bool>) {
-        *self.could_win.lock() = verdicts;
-        self.update_voter_attributes();
-    }
-
-    /// On a leader: why the voters that respond cannot commit, although they are a quorum.
+    /// On a leader: why no write succeeds, although the voters that respond are a quorum.
     pub(crate) fn commit_obstacle(&self) -> Option<String> {
-        let metrics = Some(self.local.metrics()).filter(|metrics| metrics.state.is_leader())?;
+        let metrics = self.local.metrics();
+        if !metrics.state.is_leader() {
+            return None;
+        }
+
+        // Its entries may still be committed, but only a state can respond to them.
+        let own = self.own();
+        if own.stands_still() {
+            return Some(format!("node {}: {own}", self.local.id()));
+        }
+
         let quorums = Quorums::of(metrics.membership_config.membership());
-        let (silent, stalled) =
-            (self.leadership.silent(&metrics), self.leadership.stalled(&metrics, STALL_TIMEOUTS));
-        let responding = &quorums.voters() - &silent;
+        let stalled = self.leadership.stalled(&metrics, STALL_TIMEOUTS);
+        let responding = &quorums.voters() - &self.leadership.silent(&metrics);
         let cause = |id: &NodeId| match self.conditions_of(*id) {
             conditions if !conditions.stores() => Some(format!("node {id}: {conditions}")),
             _ => stalled.contains(id).then(|| format!("node {id} acknowledges no entries")),
@@ -192,30 +199,18 @@ impl Eligibility {
         is_blocked.then(|| responding.iter().filter_map(cause).collect::<Vec<_>>().join("; "))
     }
 
-    /// Background task: polls the other members, and passes the resulting voter attributes to the library.
+    /// Background task: polls the health of the other members.
     pub(crate) async fn keep_current(&self) {
-        // The library transfers leadership to a preferred voter after some election timeouts. Its health must be known by then.
-        let interval_max = Host::default().paced(ASK_INTERVAL_MAX);
-        let interval = interval_max.min(self.local.timeouts().election_max);
-        let asking = async {
-            loop {
-                sleep(interval).await;
-                self.ask_members(self.local.timeouts().election_max).await;
-                self.update_voter_attributes();
-                self.space.memory.record_voters(VoterMemory {
-                    is_full: self.has_voter_with(HealthCondition::MemoryFull),
-                    are_keys_full: self.has_voter_with(HealthCondition::KeysFull),
-                });
-            }
-        };
-        // A member that is slow to answer must not delay new attributes.
-        let telling = async {
-            loop {
-                sleep(interval_max).await;
-                self.update_voter_attributes();
-            }
-        };
-        let ((), ()) = tokio::join!(asking, telling);
+        let interval = Host::default().paced(ASK_INTERVAL_MAX).min(self.local.timeouts().election_max);
+        loop {
+            sleep(interval).await;
+            self.update_voter_attributes();
+            self.ask_members(self.local.timeouts().election_max).await;
+            self.space.memory.record_voters(VoterMemory {
+                is_full: self.has_voter_with(HealthCondition::MemoryFull),
+                are_keys_full: self.has_voter_with(HealthCondition::KeysFull),
+            });
+        }
     }
 
     /// Whether a voter that responds to this leader has reported this condition.

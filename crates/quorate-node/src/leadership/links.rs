@@ -10,7 +10,6 @@
 //!
 //! During an upgrade, a follower also needs its links with the [readers] of its commands, and probes them after a failed call.
 
-mod quorum;
 mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,9 +211,21 @@ impl Links {
     }
 
     async fn probe(&self, id: NodeId) -> Option<ProbeReply> {
-        let (member, started) = (self.member(id)?, Instant::now());
-        let reply = self.send_probe(id, &member).await;
-        self.record(id, started, reply.as_ref().err());
+        self.probe_member(id, &self.member(id)?, || true).await
+    }
+
+    /// Probes the link to a node once. A failure counts against the link only if the node `is_up`.
+    pub(super) async fn probe_member(
+        &self,
+        id: NodeId,
+        member: &Member,
+        is_up: impl Fn() -> bool,
+    ) -> Option<ProbeReply> {
+        let started = Instant::now();
+        let reply = self.send_probe(id, member).await;
+        if reply.is_ok() || is_up() {
+            self.record(id, started, reply.as_ref().err());
+        }
         reply.ok()
     }
 

@@ -170,7 +170,7 @@ impl MembershipChanger {
     async fn leaves_to_successor(&self, step: &MembershipStep) -> bool {
         let MembershipStep::Voters(rule) = step else { return false };
         let staying = rule.voters();
-        !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(&staying).await
+        !staying.contains(&self.local.id()) && self.transfer.transfer_to_one_of(staying).await
     }
 
     /// Tells the members that a step removes. Returns one that waits for its clients to leave.

@@ -401,8 +401,7 @@ async fn enter(group: &Arc<MainGroup>, options: &Builder, found: FoundDirectory)
 /// Sets what [`Config`] has no field for.
 fn adapt_library(raft: &Raft) {
     raft.runtime_config().failover(Failover::WithoutLease);
-    // The node decides by itself whether its disk hangs, and how many bytes of the log it keeps.
-    raft.runtime_config().report_disk_hang(false);
+    // The node decides by itself how many bytes of the log it keeps.
     raft.runtime_config().keep_all_for_catch_up();
 }
 

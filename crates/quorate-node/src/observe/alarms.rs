@@ -220,17 +220,26 @@ fn advice(group: &MainGroup, usual: &'static str) -> &'static str {
     }
 }
 
+/// Whether other voters have passed on a recent report of this one.
+fn is_running(group: &MainGroup, id: NodeId) -> bool {
+    group.reports.knowledge().reports.contains_key(&id)
+}
+
 /// The alarm of a leader about a member that does not respond.
 fn silent_member_alarm(group: &MainGroup, id: NodeId) -> Alarm {
     let is_expired = group.eligibility.conditions_of(id).has(HealthCondition::CertificateExpired);
-    let remedy = match is_expired {
-        true => "its certificate has expired: issue a new one",
-        false => "start it again, or replace it",
+    let is_running = is_running(group, id);
+    let remedy = if is_expired {
+        "its certificate has expired: issue a new one"
+    } else if is_running {
+        "it runs and reaches other voters, so check the network between the two"
+    } else {
+        "start it again, or check its network; replace it only if its data is lost"
     };
     Alarm {
         kind: AlarmKind::SilentMember,
         text: format!("node {id} does not respond to the leader; {}", advice(group, remedy)),
-        is_shown_by_survey: !is_expired && !group.eligibility.certificates().has_expired(),
+        is_shown_by_survey: !is_expired && !is_running && !group.eligibility.certificates().has_expired(),
     }
 }
 
@@ -256,7 +265,7 @@ fn leader_alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>, alarms: &
     };
     if let Some(causes) = group.eligibility.commit_obstacle() {
         let text = format!(
-            "nothing can be committed ({causes}): repair the disks of these nodes, or the links to them"
+            "nothing can be committed ({causes}): see the alarms of these nodes, and check the links to them"
         );
         raise(AlarmKind::LostMajority, text);
     }
@@ -274,8 +283,14 @@ fn leader_alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>, alarms: &
         causes.extend(unlinked.iter().map(|id| format!("node {id} has a broken link with it")));
         // The leader's end of these links may be at fault.
         let doubt = if unlinked.is_empty() { "" } else { "perhaps " };
-        if !silent.is_empty() {
-            causes.push(advice(group, "start or replace the voters that do not respond").to_owned());
+        let (running, down): (Vec<NodeId>, Vec<NodeId>) =
+            silent.iter().partition(|id| is_running(group, **id));
+        causes.extend(running.iter().map(|id| format!("node {id} has no link with it")));
+        let doubt = if running.is_empty() { doubt } else { "perhaps " };
+        if !down.is_empty() {
+            causes.push(
+                advice(group, "start the voters that do not respond, or check their network").to_owned(),
+            );
         }
         let text =
             format!("if this leader fails, {doubt}no other node can be elected: {}", causes.join("; "));

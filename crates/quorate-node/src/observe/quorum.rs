@@ -26,6 +26,7 @@ pub(crate) fn status(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Qu
         rule: settings.rule,
         needs: membership.rules().map(|rule| needs(&rule)).collect(),
         attributes: settings.members,
+        running: group.reports.knowledge().reports.into_keys().collect(),
         ..QuorumStatus::default()
     };
     if metrics.state.is_leader() {

@@ -1,7 +1,7 @@
 //! The status of the whole cluster: asks all members for their status in parallel, and merges the responses. It needs no leader, so it
 //! works during an outage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -97,9 +97,11 @@ fn gather(own: SurveyReply, others: impl Iterator<Item = SurveyReply>) -> (Clust
     let mut term = None;
     let mut nodes = Vec::new();
     let mut programs = BTreeMap::new();
+    let mut running = BTreeSet::new();
     for SurveyReply { node, members: known, quorum: counted, program, .. } in
         std::iter::once(own).chain(others)
     {
+        running.extend(&counted.running);
         if node.status.role == Role::Leader && term < Some(node.status.term) {
             (members, quorum, term) = (known, counted, Some(node.status.term));
         }
@@ -107,7 +109,7 @@ fn gather(own: SurveyReply, others: impl Iterator<Item = SurveyReply>) -> (Clust
         nodes.push(node);
     }
     nodes.sort_by_key(|node| node.status.id);
-    (ClusterStatus { members, nodes }, QuorumStatus { programs, ..quorum })
+    (ClusterStatus { members, nodes }, QuorumStatus { programs, running, ..quorum })
 }
 
 #[cfg(test)]

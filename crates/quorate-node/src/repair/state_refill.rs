@@ -205,16 +205,35 @@ impl StateRepair {
         member: &Member,
         applied: u64,
     ) -> Result<SnapshotOf<SnapshotFile>, String> {
+        let state = self.receive_from(id, member, applied).await?;
+        self.until_passed(state.meta.last_log_id.map_or(0, |last| last.index)).await;
+        Ok(state)
+    }
+
+    /// Receives a snapshot of a member that covers this index, for a node that lacks entries which that member has purged.
+    pub(crate) async fn request_snapshot(
+        &self,
+        id: NodeId,
+        member: &Member,
+        index: u64,
+    ) -> Result<SnapshotOf<SnapshotFile>, String> {
+        // Only one state can be expected at a time.
+        let _replacing = self.replacing.lock().await;
+        self.receive_from(id, member, index).await
+    }
+
+    async fn receive_from(
+        &self,
+        id: NodeId,
+        member: &Member,
+        applied: u64,
+    ) -> Result<SnapshotOf<SnapshotFile>, String> {
         let (expected, mut received) = oneshot::channel();
         *self.expected.lock() = Some(expected);
         // A transfer that makes no progress ends much earlier.
         let sent = self.peers.send_state((id, member), self.local.id(), applied, REQUEST_MAX).await;
         sent.map_err(|failure| failure.to_string())?;
-        let Ok(state) = received.try_recv() else {
-            return Err(UNEXPECTED_RESPONSE.to_owned());
-        };
-        self.until_passed(state.meta.last_log_id.map_or(0, |last| last.index)).await;
-        Ok(state)
+        received.try_recv().map_err(|_| UNEXPECTED_RESPONSE.to_owned())
     }
 
     /// Passes on a state that a member has sent on request. Removes it if it is not expected any more.

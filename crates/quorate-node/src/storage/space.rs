@@ -19,13 +19,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate::metrics::Latencies;
-use quorate::raft::AppendEntriesRequest;
 use quorate_log::{Directory as _, Log};
 use tokio::time::{sleep, timeout};
 
 use crate::api::builder::Builder;
 use crate::api::error::NotAccepted;
 use crate::state::application::erased::UntypedStateMachine;
+use crate::state::records::old_formats::StoredEntry;
 use crate::state::records::raft_types::{NodeConfig, entry_size};
 use crate::state::replicated::snapshots::NodeSnapshots;
 use crate::storage::memory::Memory;
@@ -336,16 +336,13 @@ impl Space {
         if waited.await == Ok(true) { Ok(()) } else { Err(NotAccepted::NoSpace) }
     }
 
-    /// Admits entries from the leader as soon as there is space for them, also in the space that is reserved for the next
+    /// Admits entries from another node as soon as there is space for them, also in the space that is reserved for the next
     /// snapshot: a command that frees space may come after them. Until then, they wait here, so that votes and
     /// heartbeats continue. In the log, they would block everything after them.
     ///
     /// The entries count as arriving until the result is dropped.
-    pub(crate) async fn arrive(
-        self: &Arc<Self>,
-        request: &AppendEntriesRequest<NodeConfig>,
-    ) -> ArrivingEntries {
-        let bytes = request.entries.iter().map(entry_size::<NodeConfig>).sum();
+    pub(crate) async fn arrive(self: &Arc<Self>, entries: &[StoredEntry]) -> ArrivingEntries {
+        let bytes = entries.iter().map(entry_size::<NodeConfig>).sum();
         let needed =
             || self.arriving.load(Ordering::Relaxed).saturating_add(bytes).saturating_add(LOG_RECORDS_BYTES);
         while bytes > 0 && self.available_bytes_max() < needed() {

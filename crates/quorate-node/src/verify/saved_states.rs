@@ -9,6 +9,8 @@ use super::Verifier;
 use super::queries::{AuditSummary, SummaryQuery};
 use crate::api::member::NodeId;
 use crate::state::checks::audit::Audited;
+use crate::state::checks::divergences::MAIN;
+use crate::state::records::raft_types::SnapshotMetaOf;
 
 /// A snapshot that was about to replace a state during a dispute.
 #[derive(Clone, Copy)]
@@ -21,6 +23,19 @@ pub(super) struct DisputedInstall {
 }
 
 impl Verifier {
+    /// [`prepare_install`](Self::prepare_install) for a snapshot of the main group, if it would replace an intact state.
+    pub(crate) async fn prepare_main_install(
+        self: &Arc<Self>,
+        sender: NodeId,
+        meta: &SnapshotMetaOf,
+    ) -> bool {
+        let state = self.local.state();
+        let is_newer = meta.last_log_id.map(|last| last.index) > state.applied();
+        let replaces_state =
+            is_newer && state.applied().is_some() && !self.local.is_log_only() && state.damage().is_none();
+        !replaces_state || self.prepare_install(None, MAIN, &**state, (sender, MAIN)).await
+    }
+
     /// Saves the state of a replica if that replica or the sender of a snapshot has the alarm `diverged`. Returns whether the snapshot may
     /// be installed.
     ///

@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const SILENT: &str = "node 2 does not respond to the leader; start it again, or replace it";
+const SILENT: &str = "node 2 does not respond to the leader; start it again, or check its network; replace it only if its data is lost";
 const ILL: &str = "group 1 is unhealthy, and others may be: the status lists them with their causes";
 
 /// Three members, as JSON. Node 1 leads.
@@ -81,11 +81,13 @@ fn a_dead_node_is_a_fault_once_the_leader_misses_it() {
     assert_eq!(Cluster::new().problems(), [""; 0]);
     assert_eq!(
         Cluster::new().without(2).problems(),
-        ["Node 2 does not respond. Start node 2 again, or replace it."]
+        [
+            "Node 2 does not respond. Start node 2 again, or check the network. If the data is lost, replace it."
+        ]
     );
 
     let missed = Cluster::new().without(2).alarm(1, "silent_member", SILENT).alarm(1, "no_successor", "");
-    let text = "!Node 2 does not respond. If the leader fails too, no other node can be elected. Start node 2 again, or replace it.";
+    let text = "!Node 2 does not respond. If the leader fails too, no other node can be elected. Start node 2 again, or check the network. If the data is lost, replace it.";
     assert_eq!(missed.problems(), [text]);
 
     let alone = Cluster::new().without(1).without(2).alarm(3, "no_leader", "no leader responds");
@@ -143,7 +145,9 @@ fn copies_are_promised_only_where_the_balancer_will_make_them() {
         let rest = text
             .strip_prefix("!Node 2 does not respond. 9 of 12 groups have two of three copies. ")
             .expect(&text);
-        rest.strip_suffix("Start node 2 again, or replace it.").expect(&text).to_owned()
+        rest.strip_suffix("Start node 2 again, or check the network. If the data is lost, replace it.")
+            .expect(&text)
+            .to_owned()
     };
     assert_eq!(says(9, json!({ "2": 235 })), "They will be copied to other nodes in 4 minutes. ");
     assert_eq!(says(4, json!({ "2": 0 })), "4 of them are being copied to other nodes. ");
@@ -154,7 +158,10 @@ fn copies_are_promised_only_where_the_balancer_will_make_them() {
 fn a_node_that_is_only_late_is_not_declared_dead() {
     let survey = json!({ "absent": { "nodes": [2, 3], "without_quorum": 12 } });
     let [dead, late] = Cluster::new().without(2).survey(survey).problems().try_into().unwrap();
-    assert_eq!(dead, "Node 2 does not respond. Start node 2 again, or replace it.");
+    assert_eq!(
+        dead,
+        "Node 2 does not respond. Start node 2 again, or check the network. If the data is lost, replace it."
+    );
     assert!(late.starts_with("The groups on node 3 are not reported in time."), "{late}");
 
     let survey = json!({ "absent": { "nodes": [3] }, "full": { "nodes": [2], "without_quorum": 12 } });

@@ -1,9 +1,8 @@
 //! Manual triggers and runtime switches.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use quorate_core::{Failover, Mode, Options, VoterAttributes};
+use quorate_core::{Failover, Options, VoterAttributes};
 
 use crate::engine::clock::{Timers, random};
 use crate::engine::state::{Engine, EngineState, forward_of};
@@ -215,44 +214,16 @@ impl<'r, C: RaftTypeConfig> RuntimeConfigHandle<'r, C> {
         self.engine.step(|state, now| state.replica.set_leader_reachable(now, leader, is_reachable));
     }
 
-    /// With `true`, this node stops leading, and starts no campaign until a call with `false`. It still votes.
-    #[doc(hidden)]
-    pub fn stand_aside(&self, stands_aside: bool) {
-        self.engine.step(|state, _| state.replica.stand_aside(stands_aside));
-    }
-
     /// Sends no heartbeat to a peer while the read of its entries hangs, as openraft 0.9 does. For `quorate-v09`.
     #[doc(hidden)]
     pub fn heartbeats_wait_for_reads(&self, enabled: bool) {
         self.engine.step(|state, _| state.timers.heartbeats_wait_for_reads = enabled);
     }
 
-    /// See [`quorate_core::Replica::report_disk_hang`]. For `quorate-node`.
-    #[doc(hidden)]
-    pub fn report_disk_hang(&self, hangs: bool) {
-        self.engine.step(|state, _| state.replica.report_disk_hang(hangs));
-    }
-
     /// See [`quorate_core::Replica::keep_all_for_catch_up`]. For `quorate-node`.
     #[doc(hidden)]
     pub fn keep_all_for_catch_up(&self) {
         self.engine.step(|state, _| state.replica.keep_all_for_catch_up());
-    }
-
-    /// Whether this node leads, and has purged entries that `peer` lacks. For `quorate-node`.
-    #[doc(hidden)]
-    pub fn needs_snapshot(&self, peer: &C::NodeId) -> bool {
-        self.engine.look(|state| {
-            let mut peers = state.replica.leading().into_iter().flat_map(|leader| leader.peers());
-            peers.any(|(id, progress)| id == peer && progress.mode() == Mode::Snapshot)
-        })
-    }
-
-    /// The time until silence alone loses the leader. After that, [`leader_reachable`](Self::leader_reachable) changes no vote.
-    #[doc(hidden)]
-    pub fn leader_silence_left(&self) -> Duration {
-        let now = self.engine.now();
-        self.engine.look(|state| state.replica.leader_silence_left(now))
     }
 
     /// Sets which nodes hold no state, and which ones should rather lead than others. All others have the default attributes.

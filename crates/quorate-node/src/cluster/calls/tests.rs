@@ -52,6 +52,8 @@ fn topics_keep_their_kind_route_and_access() {
         pin_topic::<Stopped>(121, Route::Bulk, TopicAccess::Members),
         pin_topic::<LinkedWithSpace>(122, Route::Control, TopicAccess::Members),
         pin_topic::<PrepareRemoval>(123, Route::Control, TopicAccess::Members),
+        pin_topic::<Reports>(124, Route::Control, TopicAccess::Members),
+        pin_topic::<Fetch>(125, Route::Bulk, TopicAccess::Members),
     ];
 
     let known: Vec<u32> = (0..1000).filter(|kind| Topic::of_kind(*kind).is_some()).collect();

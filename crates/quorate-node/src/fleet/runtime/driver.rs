@@ -632,8 +632,7 @@ impl FleetDriver {
         self.context.is_leaving = true;
         let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
         for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
-            is_transferring |=
-                self.wake(key, |replica, context| replica.transfer_leadership(context)) == Some(true);
+            is_transferring |= self.wake(key, |replica, context| replica.step_down(context)) == Some(true);
         }
         is_transferring
     }

@@ -22,6 +22,7 @@ mod snapshot_receiving;
 mod snapshot_sending;
 mod space;
 mod status;
+mod steering;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use self::moves::FollowedPlan;
 use self::snapshot_building::Building;
 use self::snapshot_receiving::Receiving;
 use self::status::WriteRate;
+use self::steering::Steering;
 use super::context::{DriverContext, JobResult, Synced, UnsyncedWrite};
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId, extend};
@@ -100,6 +102,7 @@ pub(crate) struct GroupReplica {
     first_campaign: Option<FirstCampaign>,
     leading: Leading,
     following: Following,
+    steering: Option<Box<Steering>>,
     pub(crate) writes: WriteRate,
 
     readers: Vec<WaitingReader>,
@@ -195,8 +198,11 @@ impl GroupReplica {
         let deadline = if self.is_quiesced(context) { None } else { self.deadline() };
         // A leader without peers has no deadline of its own.
         let awaits_report = self.leads() && self.has_plan_work() && self.leading.report_at > context.now;
+        // Neither has a follower that stands aside.
+        let decides_again = self.is_steering() && self.following.coalesced.is_none();
         let timers = [
             deadline,
+            decides_again.then(|| context.now + self.core.options().heartbeat_interval),
             awaits_report.then_some(self.leading.report_at),
             self.elections.held_until,
             self.first_campaign.map(|campaign| campaign.at),
@@ -209,10 +215,7 @@ impl GroupReplica {
 
     fn run_timers(&mut self, context: &DriverContext) {
         let now = context.now;
-        if self.leads() {
-            self.set_preference(context);
-            self.transfer_if_cut_off(context);
-        }
+        self.steer(context);
         self.run_first_campaign(context);
         self.try_take_over(context);
 
@@ -262,7 +265,6 @@ impl GroupReplica {
             Event::Leading(_) => self.end_campaign(),
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
-                self.set_preference(context);
                 self.end_leadership(context);
             }
             Event::Reverted { peer, .. } => {

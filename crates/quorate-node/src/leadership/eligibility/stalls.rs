@@ -1,19 +1,13 @@
-//! Notices that the log or the state of this node stands still, and lets a node whose disk hangs give way.
+//! Notices that the log or the state of this node stands still.
 
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use quorate::async_runtime::WatchReceiver as _;
 use quorate_host::Host;
 use quorate_host::probe::ProbedFolder;
 use tokio::time::sleep;
 
 use super::Eligibility;
-use crate::api::member::NodeId;
-use crate::cluster::calls;
 use crate::cluster::health::HealthCondition;
-use crate::state::records::quorums::Quorums;
 
 const INTERVAL: Duration = Duration::from_millis(200);
 
@@ -67,42 +61,5 @@ impl Eligibility {
     pub(super) fn apply_stalls_for(&self, timeouts: u32) -> bool {
         let time = self.local.timeouts().election_max.saturating_mul(timeouts);
         self.unapplied.lock().has_lasted(&self.local.state().applied(), time)
-    }
-
-    /// Background task: keeps this node from leading while its log hangs, but only if the others can do better. If all disks are that
-    /// slow, each successor would step down too.
-    pub(crate) async fn keep_giving_way(&self) {
-        let mut reported = false;
-        loop {
-            sleep(Host::default().paced(INTERVAL)).await;
-            let gives_way = !self.own().stores() && self.others_can_elect().await;
-            if std::mem::replace(&mut reported, gives_way) != gives_way {
-                self.local.raft().runtime_config().report_disk_hang(gives_way);
-            }
-        }
-    }
-
-    /// Whether another voter reaches a quorum of voters whose disks work.
-    async fn others_can_elect(&self) -> bool {
-        let members = self.local.raft().role_metrics().borrow_watched().membership_config.clone();
-        let (quorums, within) = (Quorums::of(members.membership()), self.local.timeouts().election_max);
-        let could_win = async |id: NodeId| {
-            let voter = (id, members.get_node(&id)?);
-            let votes = self.ask(voter, within).await.ok()?.votes();
-            let reached = self.peers.ask::<calls::Reach>(voter, (), within).await.ok()?;
-            Some(votes && quorums.can_elect(|other| *other == id || reached.contains(other)))
-        };
-        let mut verdicts = FuturesUnordered::new();
-        for id in members.voter_ids() {
-            if id != self.local.id() {
-                verdicts.push(could_win(id));
-            }
-        }
-        while let Some(verdict) = verdicts.next().await {
-            if verdict == Some(true) {
-                return true;
-            }
-        }
-        false
     }
 }

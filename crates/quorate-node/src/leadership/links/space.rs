@@ -1,12 +1,8 @@
-//! Finds out which members with disk space another member reaches.
+//! Finds out for the groups of a fleet which members with disk space another member reaches.
 //!
 //! Suppose that leader 1 reaches only 2 and 3, and the disk of 2 is full. The leader has its quorum, but must refuse writes. If 3, 4 and 5
 //! reach each other and have space, one of them should lead. Any two quorums share a voter, so the leader learns that from a voter that it
-//! still reaches. The main group then [stands aside](super::quorum), and a group of a fleet transfers its leadership
-//! (`fleet/runtime/replica/space.rs`).
-//!
-//! The leader asks only voters that are fit to lead, because the voter that answers may be the only one with such links. If it were
-//! log-only, or too slow to win an election, one leader after the other would give way in vain.
+//! still reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -41,11 +37,7 @@ impl Links {
     }
 
     /// The result of [`linked_with_space`](Self::linked_with_space) on member `id`. `None` if it does not answer.
-    pub(super) async fn ask_linked_with_space(
-        &self,
-        id: NodeId,
-        members: BTreeSet<NodeId>,
-    ) -> Option<BTreeSet<NodeId>> {
+    async fn ask_linked_with_space(&self, id: NodeId, members: BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         self.peers
             .ask::<calls::LinkedWithSpace>((id, &self.member(id)?), members, self.ask_timeout())
             .await

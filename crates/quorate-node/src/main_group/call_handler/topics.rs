@@ -182,3 +182,15 @@ impl Serve<calls::PrepareRemoval> for TopicServer {
         Ok(self.group.members.prepare_own_removal(others_leave))
     }
 }
+
+impl Serve<calls::Reports> for TopicServer {
+    async fn serve(&self, request: Bytes) -> Result<Bytes, CallRefusal> {
+        self.group.reports.respond(&request).map_err(refusal)
+    }
+}
+
+impl Serve<calls::Fetch> for TopicServer {
+    async fn serve(&self, request: Bytes) -> Result<Bytes, CallRefusal> {
+        self.group.fetch.respond(&request).await.map_err(refusal)
+    }
+}

@@ -293,6 +293,12 @@ function story() {
   const rows = [];
   const [kinds, silent, raised] = [new Map(), new Set(), new Map()];
   const what = isFleet ? " the catalog" : "";
+  const reasons = new Map();
+  for (const { event, run, term, reason } of events) if (event === "gave_way") reasons.set(`${term} ${run.node}`, reason);
+  const why = ({ term, member }) => {
+    const reason = reasons.get(`${term} ${member}`);
+    return reason ? `node ${member} gave way: ${reason}` : `the voters had lost contact with node ${member}`;
+  };
   let led;
   for (const event of events.sort((one, other) => one.at - other.at)) {
     const { at, run, member, term, kind, text } = event;
@@ -307,7 +313,7 @@ function story() {
         if (led && (term - led.term || member - led.member) <= 0) break;
         if (!led) add("leader", `Node ${member} leads${what}`, `term ${term}`);
         else if (member === led.member) add("election", `Node ${member} leads${what} again`, `term ${term}`);
-        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}`);
+        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}, ${why(led)}`);
         led = event;
         break;
       case "added":

@@ -43,7 +43,7 @@ impl FleetDriver {
             }
             AuditRequest::Sideline(key, caller) => {
                 if !self.context.inner.local.state().divergences.serves(key) {
-                    self.wake(key, |replica, context| replica.transfer_leadership(context));
+                    self.wake(key, |replica, context| replica.step_down(context));
                 }
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));
             }

@@ -16,7 +16,6 @@ use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, DriverContext, JobResult};
 use crate::fleet::runtime::skip::{blank, with_remedy};
 use crate::fleet::store::replica_state::ReplicaState;
-use crate::leadership::eligibility::stalls::APPLY_STALL_TIMEOUTS;
 use crate::state::application::error::StateError;
 use quorate_host::HostDirectory;
 
@@ -57,17 +56,6 @@ impl GroupReplica {
     pub(super) fn apply_stalls_for(&self, now: Time, timeouts: u32) -> bool {
         let time = self.core.options().election_timeout_max.saturating_mul(timeouts);
         self.busy_since.is_some_and(|since| now >= since + time)
-    }
-
-    /// Offers the leadership to another voter if the state stands still. Returns whether it does. A voter whose state stands still too
-    /// declines, and reads pause during each attempt. So the pause before the next one doubles.
-    pub(super) fn transfer_if_apply_stalls(&mut self, context: &DriverContext) -> bool {
-        let now = context.now;
-        if !self.apply_stalls_for(now, APPLY_STALL_TIMEOUTS) || now < self.leading.next_transfer_at {
-            return false;
-        }
-        self.leading.next_transfer_at = now + now.since(self.busy_since.unwrap_or(now));
-        self.transfer_leadership(context)
     }
 
     /// Starts the job that applies the entries up to `last`.

@@ -99,10 +99,10 @@ impl GroupReplica {
         }
         // A verification has outvoted this replica's state, so its responses may be wrong.
         if !context.serves(self.key()) {
-            self.transfer_leadership(context);
+            self.step_down(context);
             return Some(CallOutcome::NotLeader(None));
         }
-        if self.transfer_if_apply_stalls(context) {
+        if self.give_way_if_unhealthy(context) {
             return Some(CallOutcome::NotLeader(None));
         }
 
@@ -118,16 +118,14 @@ impl GroupReplica {
         }
 
         let unapplied = self.core.log().next_index().saturating_sub(next_index(self.core.applied()));
-        if self.gives_way(context) {
-            Some(CallOutcome::NotLeader(None))
-        } else if unapplied >= WAITING_MAX || log.queued_bytes() >= context.setup.queued_bytes_max {
+        if unapplied >= WAITING_MAX || log.queued_bytes() >= context.setup.queued_bytes_max {
             Some(CallOutcome::Busy)
         } else if frees_space {
             None
         } else if bytes > max {
             Some(CallOutcome::OverQuota { bytes, max })
         } else {
-            self.space_refusal(context)
+            (self.quorum_lacks_space(context) || !self.has_space(context)).then_some(CallOutcome::NoSpace)
         }
     }
 

@@ -6,8 +6,8 @@ use quorate_core::message::Transfer;
 use super::GroupReplica;
 use super::heartbeats::Coalesced;
 use crate::fleet::model::entry::LeaderId;
+use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::runtime::context::DriverContext;
-use crate::leadership::eligibility::stalls::APPLY_SUSPECT_TIMEOUTS;
 
 #[derive(Default)]
 pub(super) struct Following {
@@ -27,12 +27,23 @@ struct Takeover {
 }
 
 impl GroupReplica {
-    pub(super) fn receive_transfer(&mut self, context: &DriverContext, transfer: Transfer<LeaderId>) {
+    /// Returns the response. Only the target of a transfer can refuse it.
+    pub(super) fn receive_transfer(
+        &mut self,
+        context: &DriverContext,
+        transfer: Transfer<LeaderId>,
+    ) -> ReplicaResponse {
+        let is_target = transfer.to == self.replica_id();
+        if is_target && self.declines_transfer(context) {
+            return ReplicaResponse::Refused;
+        }
+
         self.core.transfer_request(&transfer);
-        if transfer.to == self.replica_id() && !context.is_leaving {
+        if is_target {
             let deadline = context.now + self.core.options().election_timeout_min;
             self.following.takeover = Some(Box::new(Takeover { transfer, deadline }));
         }
+        ReplicaResponse::Received
     }
 
     /// Campaigns for an offered leadership once this replica has the leader's log, unless the deadline passes first.
@@ -43,9 +54,8 @@ impl GroupReplica {
             return;
         }
 
-        let can_lead = !self.is_loading() && !self.apply_stalls_for(now, APPLY_SUSPECT_TIMEOUTS);
         match self.core.transfer_outcome(&takeover.transfer) {
-            Some(Ok(())) if can_lead => self.core.take_over(now, context.setup.host.random()),
+            Some(Ok(())) if !self.is_loading() => self.core.take_over(now, context.setup.host.random()),
             // The log or the state is not ready yet.
             None | Some(Ok(())) => self.following.takeover = Some(takeover),
             // The vote has changed since the offer.

@@ -39,7 +39,7 @@
 //! A coalesced follower has no election timer. Two rules start it again.
 //!
 //! **Rule 5. A leader leaves the set when it would send no heartbeat:** it steps down, transfers its leadership, falls silent for lack of a
-//! quorum, fails, or its disk hangs. Its node still sends coalesced heartbeats then. If the group stayed in the set, the followers would
+//! quorum, or fails. Its node still sends coalesced heartbeats then. If the group stayed in the set, the followers would
 //! take those for a working leader, and never elect another one.
 //!
 //! **Rule 6. The set ends with its stream, and a stream ends when its node is silent for a lease.** A node that loses power closes no
@@ -73,6 +73,8 @@ pub(super) struct Follower {
     /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
     pub(super) lacks_space: bool,
     pub(super) refusals: u32,
+    /// When it has last declined a leadership transfer.
+    pub(super) declined: Option<Time>,
     pub(super) snapshot_transfer: Option<Box<SnapshotTransfer>>,
 }
 
@@ -96,6 +98,7 @@ impl Follower {
             paused_until: None,
             lacks_space: false,
             refusals: 0,
+            declined: None,
             snapshot_transfer: None,
         }
     }
@@ -161,7 +164,7 @@ impl GroupReplica {
         }
 
         let key = self.key();
-        let sends_heartbeats = self.sends_heartbeats(context);
+        let sends_heartbeats = self.sends_heartbeats();
         let Some(leader) = self.core.leading() else { return };
         self.leading.peers.retain_mut(|peer| {
             let is_member = leader.peers().any(|(replica_id, _)| *replica_id == peer.replica_id);
@@ -178,17 +181,8 @@ impl GroupReplica {
         }
     }
 
-    /// Whether this replica neither leads nor votes, because the log of its node hangs. If too many other voters report the same, no
-    /// successor would do better, and the group goes on as slowly as its disks.
-    pub(super) fn gives_way(&self, context: &DriverContext) -> bool {
-        let can_vote = |voter: &ReplicaId| voter != self.core.id() && !context.links.health(voter.node).hangs;
-        context.is_stalled
-            && self.core.effective_membership().membership.is_quorum(Quorum::Election, can_vote)
-    }
-
-    pub(super) fn sends_heartbeats(&self, context: &DriverContext) -> bool {
-        let Some(leader) = self.core.leading() else { return false };
-        !self.gives_way(context) && !leader.is_quiet() && leader.transferring_to().is_none()
+    fn sends_heartbeats(&self) -> bool {
+        self.core.leading().is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
     }
 
     /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
@@ -198,7 +192,6 @@ impl GroupReplica {
         }
 
         let members = &self.core.effective_membership().membership;
-        let preferred = self.plan.as_ref().and_then(|plan| plan.replica_id(plan.placement.preferred?));
         // A link that comes up gives all its groups a turn.
         let mut needs_no_heartbeat =
             |peer: &Follower| peer.is_coalesced() || context.links.to(peer.replica_id.node).is_none();
@@ -206,10 +199,10 @@ impl GroupReplica {
             && members.is_quorum(Quorum::Write, |replica_id| {
                 replica_id == self.core.id() || self.leading.is_coalesced(*replica_id)
             })
-            && self.sends_heartbeats(context)
-            && !preferred.is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
+            && self.sends_heartbeats()
+            && !self.preferred().is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
             && !self.has_plan_work()
-            && self.voters_to_ask_for_space(context).is_empty()
+            && !self.is_steering()
             && !self.core.has_commit_to_pass_on()
             && self.leading.reads.is_empty()
     }

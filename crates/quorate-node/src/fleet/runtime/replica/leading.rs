@@ -14,7 +14,7 @@ use crate::fleet::model::timer::GroupTimer;
 use crate::fleet::model::wire::CallOutcome;
 use crate::fleet::runtime::context::{CallOrigin, DriverContext};
 
-/// Each replica has this part, because its last three fields outlast a leadership. Otherwise, voters with the same
+/// Each replica has this part, because its last two fields outlast a leadership. Otherwise, voters with the same
 /// problem would pass the leadership around without a pause. R2 of [`GroupReplica`] covers the other fields.
 #[derive(Default)]
 pub(super) struct Leading {
@@ -28,8 +28,6 @@ pub(super) struct Leading {
 
     /// When the leader may next report a completed move or a sealed group to the catalog.
     pub(super) report_at: Time,
-    /// When it may next transfer its leadership because its disk is full, or its state stands still.
-    pub(super) next_transfer_at: Time,
     pub(super) withholding: Option<Box<Withholding>>,
 }
 

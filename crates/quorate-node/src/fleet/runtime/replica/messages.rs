@@ -43,8 +43,7 @@ impl GroupReplica {
             let Some(follower) = self.leading.peers.get(at) else { break };
             let peer = follower.replica_id;
             let is_paused = follower.paused_until.is_some();
-            // While its disk hangs, a leader sends no requests, so that its followers can elect another one.
-            if self.gives_way(context) || context.links.to(peer.node).is_none() {
+            if context.links.to(peer.node).is_none() {
                 continue;
             }
 
@@ -254,6 +253,7 @@ impl GroupReplica {
                     self.core.vote_answer(now, &peer, &requested, &reply);
                 }
             }
+            (SentRequest::Transfer, ReplicaResponse::Refused) => self.note_declined(now, peer),
             (SentRequest::Vote { .. } | SentRequest::Transfer, _) => {}
             (SentRequest::Heartbeat(ticket), response) => {
                 if response == ReplicaResponse::Coalesced {
@@ -312,7 +312,7 @@ impl GroupReplica {
     ) {
         match request {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
-            ReplicaRequest::Vote { .. } if self.gives_way(context) => {
+            ReplicaRequest::Vote { .. } if self.is_dispensable_while_hanging(context) => {
                 context.respond(requester, ReplicaResponse::Refused)
             }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
@@ -320,8 +320,8 @@ impl GroupReplica {
                 self.receive_vote_request(context, requester, &request, is_pre_vote);
             }
             ReplicaRequest::Transfer { from, to, last } => {
-                self.receive_transfer(context, Transfer { from, to, last });
-                context.respond(requester, ReplicaResponse::Received);
+                let response = self.receive_transfer(context, Transfer { from, to, last });
+                context.respond(requester, response);
             }
             ReplicaRequest::Heartbeat { vote, prev, commit } => {
                 self.receive_heartbeat(context, requester, &heartbeat(vote, prev, commit));
@@ -350,6 +350,9 @@ impl GroupReplica {
         request: &VoteRequest<LeaderId>,
         is_pre_vote: bool,
     ) {
+        // A voter that stands aside does not refuse a pre-vote in order to go first.
+        self.steer_follower(context);
+
         let reply = if is_pre_vote {
             // A pre-vote stores nothing, so it waits for no write.
             Reply { message: self.core.pre_vote(context.now, request), after: 0 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
-use quorate_core::{Membership, Mode, VoterAttributes};
+use quorate_core::{Membership, Mode};
 
 use super::GroupReplica;
 use crate::fleet::model::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
@@ -38,18 +38,6 @@ pub(super) struct FollowedPlan {
 impl GroupReplica {
     pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
         self.plan = Some(plan);
-    }
-
-    /// Gives the preferred voter a priority, but only in the leader's core. Followers that knew of it would wait longer before they
-    /// campaign, even if that voter is dead.
-    pub(super) fn set_preference(&mut self, context: &DriverContext) {
-        let plan = if self.leads() { self.plan.as_ref() } else { None };
-        let preferred = plan.and_then(|plan| plan.replica_id(plan.placement.preferred?));
-        let other = preferred
-            .filter(|replica_id| replica_id != self.core.id() && self.may_hand_over_to(context, *replica_id));
-        self.core.set_voter_attributes(
-            other.map(|replica_id| (replica_id, VoterAttributes { log_only: false, priority: 1 })),
-        );
     }
 
     pub(super) fn note_followed(&mut self, members_at: Option<LogId>, revision: u64) {
@@ -78,7 +66,7 @@ impl GroupReplica {
         // The core lets a leader that has become a learner go on leading.
         let learners = self.core.effective_membership().membership.learners();
         if learners.contains(self.core.id()) && !self.core.is_changing() {
-            self.transfer_leadership(context);
+            self.step_down(context);
         }
 
         if let Some(plan) = self.plan.clone()
@@ -188,40 +176,6 @@ impl GroupReplica {
                 tracing::debug!(%error, ?change, "cannot report to the catalog; trying again");
             }
         });
-    }
-
-    /// Transfers the leadership to a ready voter, preferably a healthy one with the longest log. Returns whether a transfer is in
-    /// progress.
-    pub(crate) fn transfer_leadership(&mut self, context: &DriverContext) -> bool {
-        self.transfer_except(context, &[]).is_some()
-    }
-
-    /// The same without some voters. Returns the target of the transfer in progress.
-    pub(super) fn transfer_except(
-        &mut self,
-        context: &DriverContext,
-        excluded: &[ReplicaId],
-    ) -> Option<ReplicaId> {
-        let leader = self.core.leading()?;
-        if let Some(target) = leader.transferring_to() {
-            return Some(*target);
-        }
-
-        let members = &self.core.effective_membership().membership;
-        let ready = leader
-            .peers()
-            .filter(|(replica_id, _)| !excluded.contains(replica_id))
-            .filter(|(replica_id, _)| members.is_voter(replica_id) && self.is_ready(context, **replica_id));
-        // Among equals, the groups spread over the nodes.
-        let spread =
-            |replica_id: &ReplicaId| (replica_id.node ^ self.generation).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let best = ready.max_by_key(|(replica_id, progress)| {
-            (context.links.can_lead(replica_id.node), next_index(progress.matched()), spread(replica_id))
-        });
-
-        let target = *best?.0;
-        self.core.transfer(context.now, target);
-        Some(target)
     }
 }
 

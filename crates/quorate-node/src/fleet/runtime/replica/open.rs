@@ -222,6 +222,7 @@ impl GroupReplica {
             first_campaign: None,
             leading: Leading::default(),
             following: Following::default(),
+            steering: None,
             writes: WriteRate::default(),
             readers: Vec::new(),
             armed: None,

@@ -121,7 +121,7 @@ impl GroupReplica {
             search.tried.pop();
         }
 
-        let target = self.transfer_except(context, &search.tried);
+        let target = self.step_down_except(context, &search.tried);
         search.offered_in = target.map(|_| term);
         search.tried.extend(target);
         self.leading.withholding = Some(search);

@@ -10,7 +10,6 @@ use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
 
 use super::GroupReplica;
-use super::heartbeats::Follower;
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
 use crate::fleet::model::entry::{GroupProposal, LogId, ReplicaId};
@@ -21,19 +20,7 @@ use crate::fleet::runtime::reclaim::StoredReplica;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::quorums::lacks_space;
 
-/// Election timeouts between two leadership transfers for lack of space.
-const SPACE_TRANSFER_TIMEOUTS: u32 = 4;
-
 impl GroupReplica {
-    /// Why a leader has no space for a command that frees none.
-    pub(super) fn space_refusal(&mut self, context: &DriverContext) -> Option<CallOutcome> {
-        if self.quorum_lacks_space(context) {
-            Some(CallOutcome::NoSpace)
-        } else {
-            (!self.has_space(context)).then(|| self.transfer_for_space(context))
-        }
-    }
-
     /// Why the memory of a voter has no room for a proposal. See [`memory`](crate::storage::memory).
     pub(super) fn memory_refusal(&self, context: &DriverContext, proposal: &[u8]) -> Option<CallOutcome> {
         let links = &context.links;
@@ -130,27 +117,30 @@ impl GroupReplica {
     }
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
-    fn has_space(&self, context: &DriverContext) -> bool {
+    pub(super) fn has_space(&self, context: &DriverContext) -> bool {
         !self.building.lacks_space() && !self.machine.lacks_space() && context.setup.log.has_space()
     }
 
     /// Whether the voters that have responded recently can commit only with a full one.
-    fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
-        self.leads()
-            && self.leading.peers.iter().any(|peer| self.is_full(context, peer.replica_id))
+    pub(super) fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
+        self.has_full_peer(context)
             && lacks_space(&self.core.effective_membership().membership, |voter| {
                 self.voter_has_space(context, *voter)
             })
     }
 
+    pub(super) fn has_full_peer(&self, context: &DriverContext) -> bool {
+        self.leading.peers.iter().any(|peer| self.is_full(context, peer.replica_id))
+    }
+
     /// A follower is full if its node has reported that, or if it has refused entries of this group for lack of space, and has stored
     /// none since.
-    fn is_full(&self, context: &DriverContext, follower: ReplicaId) -> bool {
+    pub(super) fn is_full(&self, context: &DriverContext, follower: ReplicaId) -> bool {
         context.links.health(follower.node).is_full || self.leading.lacks_space(follower)
     }
 
     /// On a leader: whether a voter has space. `None` if it has not responded recently.
-    fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
+    pub(super) fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
         if voter == self.replica_id() {
             return Some(self.has_space(context));
         }
@@ -158,81 +148,31 @@ impl GroupReplica {
         self.is_recent(context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
     }
 
-    /// On a leader whose quorum needs a full voter: the other voters that are fit to lead, if those that this node does not reach could
-    /// complete a quorum with space. See `leadership/links/space.rs`.
-    pub(super) fn voters_to_ask_for_space(&self, context: &DriverContext) -> Vec<ReplicaId> {
-        let membership = &self.core.effective_membership().membership;
-        if !self.quorum_lacks_space(context)
-            || !membership.is_quorum(Quorum::Election, |voter| self.may_have_space(context, *voter))
-        {
-            return Vec::new();
-        }
-        let others = membership.voters().into_iter().filter(|voter| *voter != self.replica_id());
-        let with_space = others.filter(|voter| self.voter_has_space(context, *voter) == Some(true));
-        with_space.filter(|voter| context.links.can_lead(voter.node)).collect()
-    }
-
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
-    fn may_have_space(&self, context: &DriverContext, voter: ReplicaId) -> bool {
+    pub(super) fn may_have_space(&self, context: &DriverContext, voter: ReplicaId) -> bool {
         self.voter_has_space(context, voter).unwrap_or_else(|| context.links.is_unreachable(voter.node))
     }
 
-    /// Transfers the leadership if the quorum needs a full voter, and another voter reaches a quorum with space.
-    pub(super) fn transfer_if_cut_off(&mut self, context: &DriverContext) {
-        // Ask all of them, also during the pause, so that their answers stay current.
-        let mut successors = self.voters_to_ask_for_space(context);
-        successors.retain(|voter| {
-            self.reaches_quorum_with_space(context, *voter) && self.is_ready(context, *voter)
-        });
-        if context.now >= self.leading.next_transfer_at
-            && let Some(successor) = successors.first()
-        {
-            self.core.transfer(context.now, *successor);
-            self.pause_transfers(context);
-        }
-    }
-
-    /// On a leader: whether `successor` would have a quorum with space. If that needs a question to its node, it is false until the answer
-    /// has arrived.
-    pub(super) fn reaches_quorum_with_space(&self, context: &DriverContext, successor: ReplicaId) -> bool {
+    /// On a leader: whether the voter `asked` has working links to a quorum with space that includes itself and `member`. If that needs a
+    /// question to its node, it is false until the response has arrived.
+    pub(super) fn forms_quorum_with_space(
+        &self,
+        context: &DriverContext,
+        asked: ReplicaId,
+        member: ReplicaId,
+    ) -> bool {
         let membership = &self.core.effective_membership().membership;
         let is_pair =
-            |voter: &ReplicaId| *voter == successor || *voter == self.replica_id() && self.has_space(context);
-        if membership.is_quorum(Quorum::Election, is_pair) {
+            |voter: &ReplicaId| *voter == asked || *voter == self.replica_id() && self.has_space(context);
+        if asked == member && membership.is_quorum(Quorum::Election, is_pair) {
             return true;
         }
 
         let node_of = |voter: &ReplicaId| context.links.hosting_node(voter.node);
         let nodes = membership.voters().iter().map(node_of).collect();
-        let linked = context.inner.links.poll_linked_with_space(node_of(&successor), &nodes);
-        membership.is_quorum(Quorum::Election, |voter| {
-            linked.contains(&node_of(voter)) && self.may_have_space(context, *voter)
-        })
-    }
-
-    /// Whether a leader may hand over to the preferred voter. Without a quorum with space, that voter would hand back, again and again.
-    /// A voter that this node does not reach may be full too.
-    pub(super) fn may_hand_over_to(&self, context: &DriverContext, preferred: ReplicaId) -> bool {
-        let is_in_doubt = |peer: &Follower| {
-            self.is_full(context, peer.replica_id) || context.links.is_unreachable(peer.replica_id.node)
-        };
-        context.links.can_lead(preferred.node)
-            && !context.links.is_unreachable(preferred.node)
-            && (!self.leading.peers.iter().any(is_in_doubt)
-                || self.reaches_quorum_with_space(context, preferred))
-    }
-
-    /// Transfers the leadership to a voter whose disk may have space. If the leadership returns soon, commands are refused instead.
-    fn transfer_for_space(&mut self, context: &DriverContext) -> CallOutcome {
-        if context.now < self.leading.next_transfer_at || !self.transfer_leadership(context) {
-            return CallOutcome::NoSpace;
-        }
-        self.pause_transfers(context);
-        CallOutcome::NotLeader(None)
-    }
-
-    fn pause_transfers(&mut self, context: &DriverContext) {
-        self.leading.next_transfer_at =
-            context.now + self.core.options().election_timeout_max.saturating_mul(SPACE_TRANSFER_TIMEOUTS);
+        let linked = context.inner.links.poll_linked_with_space(node_of(&asked), &nodes);
+        let counts =
+            |voter: &ReplicaId| linked.contains(&node_of(voter)) && self.may_have_space(context, *voter);
+        counts(&asked) && counts(&member) && membership.is_quorum(Quorum::Election, counts)
     }
 }
