@@ -44,13 +44,15 @@ verbs! {
 
     // Each sync of the machine waits.
     Hang "hang <target>" ALL,
+    // Each sync of its state and its snapshots waits. The log goes on.
+    HangState "hang-state <target>" ONE_GROUP,
     // Each sync takes this long. Some sequences have a failover while syncs take up to two election timeouts on all machines.
     Slow "slow <target> sync=<0..10000>ms" ALL,
     // A node can open no file.
     NoFiles "no-files <target>" ALL,
     // Each step of a fleet's replica takes this much CPU time.
     Throttle "throttle <target> step=<0..10000>us" ALL,
-    // Ends the four faults above on one machine, or on all.
+    // Ends the five faults above on one machine, or on all.
     Fix "fix [<node>]" ALL,
     // The wall clock is ahead by ten years, or with certificates by half an hour.
     ClockAhead "clock-ahead <target>" ALL,
@@ -248,6 +250,9 @@ verbs! {
     // Each voter gets writes of 5 kB under the present faults, until four in a row commit or the voter explains the stall. With `via=2`,
     // only this voter.
     Progress "progress [via=<node>]" ONE_GROUP,
+    // While the present faults last, the machine is isolated and reconnected in turn, each for this time. The voters of a working quorum
+    // without it get writes.
+    Flicker "flicker <target> period=<500..10000>ms" ONE_GROUP,
     // After `bandwidth 1000kB`: clients without request ids send three waves of writes, each ten seconds of that bandwidth.
     Storm "storm" ONE_GROUP,
     // A client of the library has all addresses, cannot reach this machine, and writes eight times.

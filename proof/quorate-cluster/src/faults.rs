@@ -63,6 +63,8 @@ pub(crate) enum LookupFault {
 pub(crate) struct Condition {
     /// Whether each sync waits until the fault ends.
     pub(crate) hangs: bool,
+    /// The same for its state and its snapshots alone.
+    pub(crate) state_hangs: bool,
     /// Time of a sync, beyond the usual one.
     pub(crate) sync_time: Duration,
     /// Whether its node can open no file.
@@ -129,6 +131,7 @@ impl Faults {
             let condition = self.machines.entry(machine).or_default();
             match verb {
                 Verb::Hang => condition.hangs = true,
+                Verb::HangState => condition.state_hangs = true,
                 Verb::Slow => condition.sync_time = Duration::from_millis(second),
                 Verb::NoFiles => condition.lacks_descriptors = true,
                 Verb::Throttle => condition.step_time = Duration::from_micros(second),
@@ -270,8 +273,12 @@ impl PartialFaults {
 }
 
 impl Condition {
-    /// Whether its node can store what it receives.
+    /// Whether its node can store and apply what it receives.
     pub(crate) fn has_working_disk(self) -> bool {
+        self.has_working_log() && !self.state_hangs
+    }
+
+    pub(crate) fn has_working_log(self) -> bool {
         !self.hangs && !self.lacks_descriptors
     }
 }

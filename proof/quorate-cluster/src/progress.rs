@@ -1,13 +1,17 @@
 //! What the act `progress` expects of each Raft group, in all workloads.
 //!
-//! A **working quorum** is a set of healthy voters that could elect a leader. Each of them can open a connection to each other one that
-//! carries large packets. The checker derives it from the faults. Limits are in maximum election timeouts; for servers, in syncs if
+//! A **working quorum** is a set of voters that could elect a leader, and whose logs work. One of them has a sound state. Each can open a
+//! connection to each other one that carries large packets.
+//!
+//! The checker derives it from the faults. Limits are in maximum election timeouts; for servers, in syncs if
 //! those take longer.
 
 use std::collections::BTreeSet;
 
 /// Time after which each write through a node of a working quorum commits.
-pub(crate) const COMMIT_TIMEOUTS: u32 = 40;
+pub(crate) const COMMIT_TIMEOUTS: u32 = 20;
+/// Time after that for which the leader must stay.
+pub(crate) const STAY_TIMEOUTS: u32 = 16;
 /// Time without a commit after which a node explains that.
 pub(crate) const EXPLAIN_TIMEOUTS: u32 = 20;
 /// Time for which a leader is observed beside a preferred voter that is unfit.

@@ -26,11 +26,12 @@ pub(crate) enum Promise {
     Catalog,
     /// Fleet on disk: in `checkpoint`, a sync serves fewer than two replicas on average, or the start reads the data of a slot.
     Checkpoints,
-    /// Servers and services on a half-broken network: after 40 T, a write to a node of a working quorum fails or takes 3 T. A node with a
-    /// cut link is exempt if it has missed a change of the tokens. Or the last wave of `storm` completes less than one second of the
+    /// Servers and services under lasting faults: after 20 T, a write to a node of a working quorum fails or takes 3 T. A node with a
+    /// cut link is exempt if it has missed a change of the tokens. Or such writes fail for 20 T during `flicker`.
+    /// Or the last wave of `storm` completes less than one second of the
     /// bandwidth, or more than two seconds of it time out in all waves.
     ///
-    /// Fleet: for 40 s, four writes of 5 kB in a row do not commit through each voter of a group's working quorum.
+    /// Fleet: for 20 s, four writes of 5 kB in a row do not commit through each voter of a group's working quorum.
     Commits,
     /// Servers and services: a conditional write has an effect although its condition is not met, or none although it is.
     Conditions,
@@ -50,7 +51,7 @@ pub(crate) enum Promise {
     Ends,
     /// Servers and services on a half-broken network: writes to a node fail for 20 T and no disk is full, but `/readyz` or `status --check`
     /// passes, or neither the node nor a leader has an alarm. If a link or the disk of the node is faulty, the alarm must name a faulty
-    /// node or the disk.
+    /// node or the disk. Or `status` advises replacing a node of a working quorum.
     ///
     /// Fleet: a group that `Commits` does not cover commits no such write for 20 s, and no healthy voter reports a health problem.
     Explains,
@@ -173,6 +174,8 @@ pub(crate) enum Promise {
     /// Fleet on disk: the status of a replica lacks the size of its slot, a calm group grows to more than twice its quota, or `starve`
     /// gives no `NoSpace` with an alarm.
     Space,
+    /// Under lasting faults, the leader changes in the 16 T after the time that `Commits` allows, and not to a preferred voter.
+    Stays,
     /// Servers and services:
     ///
     /// - A fit node is not ready.

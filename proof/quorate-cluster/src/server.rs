@@ -14,6 +14,7 @@ mod faults;
 mod features;
 mod http;
 mod idle;
+mod leadership;
 mod leases;
 mod machine;
 mod members;

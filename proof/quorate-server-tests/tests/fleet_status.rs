@@ -128,7 +128,7 @@ fn a_dead_node_is_one_problem_that_tells_when_its_groups_are_copied() {
     cluster.kill(4);
     cluster.pass(70);
     let text = "problem: Node 4 does not respond. 9 of 12 groups have two of three copies. They will be copied to other nodes in 4 minutes. \
-                The catalog cannot lose another voter. Start node 4 again, or replace it.";
+                The catalog cannot lose another voter. Start node 4 again, or check the network. If the data is lost, replace it.";
     assert_eq!(cluster.problems(), [text]);
     let sum = |name| (1..=3).map(|id| cluster.metric(id, name)).sum::<f64>();
     assert_eq!(sum("groups_without_successor"), 9.0);
@@ -138,7 +138,12 @@ fn a_dead_node_is_one_problem_that_tells_when_its_groups_are_copied() {
     assert!(!cluster.problems()[0].contains("copied"));
     cluster.run("group balance --resume");
     cluster.pass(260);
-    assert_eq!(cluster.problems(), ["problem: Node 4 does not respond. Start node 4 again, or replace it."]);
+    assert_eq!(
+        cluster.problems(),
+        [
+            "problem: Node 4 does not respond. Start node 4 again, or check the network. If the data is lost, replace it."
+        ]
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate_node::fleet::{GroupId, GroupStatus, Placement};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::faults::LookupFault;
 use crate::fleet::checks::{answer, settled_groups, unless, within};
@@ -14,7 +14,8 @@ use crate::fleet::play::Play;
 use crate::fleet::program::{Machine, machine_of, renamed};
 use crate::fleet::record::{self, count};
 use crate::progress::{
-    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, PREFERRED_TIMEOUTS, STREAK, VALUE_BYTES, in_working_quorum,
+    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, PREFERRED_TIMEOUTS, STAY_TIMEOUTS, STREAK, VALUE_BYTES,
+    in_working_quorum,
 };
 use crate::promise::{Promise, Verdict, ensure};
 
@@ -37,11 +38,15 @@ impl Play<'_> {
         let healthy = Vec::from_iter(&placed.voters & &self.cluster.healthy());
         let working = in_working_quorum(&healthy, is_broken, |some| some.len() * 2 > placed.voters.len());
         let term_to_keep = self.term_to_keep(group, placed, &working).await;
+        let deadline = Instant::now() + ELECTION_MAX * COMMIT_TIMEOUTS;
         let commits = async || self.commits(group, placed, &working).await;
         if within(ELECTION_MAX * COMMIT_TIMEOUTS, Promise::Commits, commits).await? {
             count("progress: groups that committed", 1);
             if let Some(term) = term_to_keep {
                 self.keeps_term(group, &working, term).await?;
+            } else {
+                sleep_until(deadline).await;
+                self.leader_stays(group, placed, &working).await?;
             }
         } else if !healthy.is_empty() {
             let explains = async || self.commits_or_explains(group, &healthy).await;
@@ -79,6 +84,22 @@ impl Play<'_> {
         count("progress: groups beside a slow preferred voter", 1);
         ensure(now == term, Promise::HandsOver, || {
             format!("the preferred voter is slow, and the term goes from {term} to {now}")
+        })
+    }
+
+    /// The balancer may move a group with an automatic placement, or its leader.
+    async fn leader_stays(&self, group: GroupId, placed: &Placement, working: &BTreeSet<Machine>) -> Verdict {
+        let Some(before) = self.newest_status(group, working).await.filter(|_| placed.copies.is_none())
+        else {
+            return Ok(());
+        };
+        sleep(ELECTION_MAX * STAY_TIMEOUTS).await;
+        let Some(after) = self.newest_status(group, working).await else { return Ok(()) };
+
+        count("progress: leaders that were observed under lasting faults", 1);
+        let is_preferred = after.leader != before.leader && after.leader.map(machine_of) == placed.preferred;
+        ensure(after.term == before.term || is_preferred, Promise::Stays, || {
+            format!("under lasting faults, the term goes from {} to {}", before.term, after.term)
         })
     }
 

@@ -182,6 +182,44 @@ const HALF_BROKEN: &[(&str, u64)] = &[
     ("vanish-client N", 1),
 ];
 
+/// Faults that decide who should lead, with their weights. Several of them last at once. `N` and `M` are two of the first members.
+const UNFIT: &[(&str, u64)] = &[
+    ("hang-state leader", 6),
+    ("hang-state N", 3),
+    ("hang leader", 1),
+    ("hang N", 1),
+    ("fill N", 4),
+    ("cut leader N", 8),
+    ("cut N M", 3),
+    ("drop-large leader to=N", 3),
+    ("drop-large N to=M", 1),
+];
+
+/// Two to four faults of [`UNFIT`] that last, maybe after some that have come and gone, and maybe beside a machine that flickers.
+fn unfit_voters(rng: &mut SeededRng, nodes: u64) -> Vec<Act> {
+    let fault = |rng: &mut SeededRng| {
+        let one = 1 + rng.below(nodes);
+        let other = 1 + (one + rng.below(nodes - 1)) % nodes;
+        let text = weighted(rng, UNFIT.iter().copied(), 0).unwrap_or_default();
+        fill_in(text, [one, other], Act::new(Verb::Mend, &[])).unwrap_or_default()
+    };
+
+    let mut acts = Vec::new();
+    for _ in 0..if rng.chance(1, 4) { 3 } else { 0 } {
+        acts.extend(fault(rng));
+        acts.extend([Act::new(Verb::Progress, &[]), Act::new(Verb::Heal, &[])]);
+    }
+    for _ in 0..2 + rng.below(nodes.min(5) - 2) {
+        acts.extend(fault(rng));
+    }
+    if rng.chance(1, 4) {
+        let victim = if rng.chance(1, 2) { 0 } else { 1 + rng.below(nodes) };
+        acts.push(Act::new(Verb::Flicker, &[victim, rng.pick(&[700, 2000, 5000]).copied().unwrap_or(700)]));
+    }
+    acts.extend([Act::new(Verb::Progress, &[]), Act::new(Verb::Heal, &[])]);
+    acts
+}
+
 /// A failover while the syncs of all machines take up to two election timeouts.
 fn slow_disks(rng: &mut SeededRng, nodes: u8) -> Vec<Act> {
     let slow =
@@ -569,6 +607,8 @@ impl Draft {
             self.acts.splice(formed..formed, slow_disks(rng, nodes));
         } else if rng.chance(1, 8) {
             self.acts.splice(formed..formed, slow_links(rng));
+        } else if nodes > 2 && rng.chance(1, 3) {
+            self.acts.splice(formed..formed, unfit_voters(rng, nodes.into()));
         }
         if rng.chance(1, 6) || self.acts.iter().any(|act| act.verb == Verb::Lookups) {
             self.acts.insert(0, Act::new(Verb::Names, &[rng.below(2)]));
@@ -816,7 +856,7 @@ mod tests {
 
     #[test]
     fn sequels_have_known_words() {
-        for (text, _) in HALF_BROKEN {
+        for (text, _) in HALF_BROKEN.iter().chain(UNFIT) {
             fill_in(text, [1, 2], Act::new(Verb::Chain, &[])).unwrap();
         }
         let sequels = SEQUELS.iter().map(|it| &it.2).chain(SCENARIOS.iter().map(|it| &it.2));

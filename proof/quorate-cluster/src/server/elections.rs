@@ -100,7 +100,6 @@ impl World {
         let report = reports.iter().find(|it| it.leads() && it.number("/node/term") == Some(term))?;
         let machine = self.machine_of(report)?;
         let may_hand_over = self.machines.iter().any(|other| other.number != machine && other.priority > 0)
-            || self.disk(machine).is_log_only
             || self.setup.verifies_often
             || self.is_at_once();
         (self.backend.is_virtual() && self.model.clusters() == 1 && !may_hand_over).then(|| Leadership {
@@ -127,7 +126,7 @@ impl World {
         }
     }
 
-    fn machine_of(&mut self, report: &Report) -> Option<u8> {
+    pub(super) fn machine_of(&mut self, report: &Report) -> Option<u8> {
         self.awake().into_iter().find(|number| self.disk(*number).uid.as_ref() == Some(&report.uid))
     }
 

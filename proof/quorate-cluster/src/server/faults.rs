@@ -39,7 +39,7 @@ impl World {
             return self.switch().map(|()| has_effect);
         }
         if !self.backend.supports(act.verb)
-            || act.verb == Verb::Hang && !runs
+            || matches!(act.verb, Verb::Hang | Verb::HangState) && !runs
             || act.verb == Verb::NoFiles && !(runs && unproven.is_none() && is_member)
             || !self.faults.borrow_mut().apply(act, &all)
         {

@@ -141,9 +141,14 @@ impl Machine {
 
     /// Whether its node runs, and nothing on the machine hinders it. It needs at least this much space.
     pub(crate) fn is_healthy(&self, space: FreeSpace) -> bool {
+        self.can_vote(space) && self.condition().has_working_disk()
+    }
+
+    /// Whether its node runs, and can vote and store entries.
+    pub(crate) fn can_vote(&self, space: FreeSpace) -> bool {
         self.runs()
             && !self.is_halted
-            && self.condition().has_working_disk()
+            && self.condition().has_working_log()
             && !self.has_expired
             && self.space >= space
     }
@@ -183,7 +188,8 @@ impl Machine {
     /// The first half of [`stop`](Self::stop). A process whose disk hangs could not finish, and is killed.
     pub(crate) fn ask_to_stop(&mut self) {
         self.resume();
-        self.signal(if self.condition().hangs { Signal::Kill } else { Signal::Terminate });
+        let hangs = self.condition().hangs || self.condition().state_hangs;
+        self.signal(if hangs { Signal::Kill } else { Signal::Terminate });
     }
 
     /// The second half. Returns whether the process has ended; [`ended`](Self::ended) then has its outcome.

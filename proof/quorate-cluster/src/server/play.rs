@@ -73,7 +73,7 @@ impl World {
             let has_effect = if is_busy { self.perform_busily(act)? } else { self.perform(act)? };
             self.tally.add(act.verb.name(), has_effect.into());
             self.note_causes(act, has_effect);
-            if acts.has(&[Verb::Progress])
+            if acts.has(&[Verb::Progress, Verb::Flicker])
                 && matches!(act.verb, Verb::Token | Verb::TokenWrong | Verb::TokenLost | Verb::TokenRevoke)
             {
                 self.note_token_index()?;
@@ -245,6 +245,7 @@ impl World {
             Verb::DelayResponses => Ok(self.delay_responses(number, Duration::from_millis(act.numbers[1]))),
             Verb::Storm => self.storm(),
             Verb::Progress => self.check_progress(number),
+            Verb::Flicker => self.flicker(number, Duration::from_millis(act.numbers[1])),
             Verb::CutClient => self.cut_client(number),
             Verb::VanishClient => self.vanish_client(number),
             Verb::Rest => self.stop_clients(),

@@ -109,6 +109,10 @@ impl World {
                 self.tally
                     .add("progress: leaders beside an unfit preferred voter", (!terms.is_empty()).into());
                 self.count_progress(&writers, &due);
+                if let Some(first) = due.iter().find(|number| writers.contains_key(number)) {
+                    self.check_leader_stays(begun + timeout * COMMIT_TIMEOUTS, via)?;
+                    self.check_advice(*first, &working)?;
+                }
                 return Ok(!writers.is_empty());
             }
             self.backend.sleep(timeout / 2);
@@ -116,7 +120,7 @@ impl World {
     }
 
     /// The unit of the limits: an election timeout, or a sync if that takes longer.
-    fn time_unit(&self) -> Duration {
+    pub(super) fn time_unit(&self) -> Duration {
         self.election_max().max(self.faults.borrow().longest_sync())
     }
 
@@ -142,7 +146,11 @@ impl World {
     /// The machines that are in a working quorum.
     pub(crate) fn working_voters(&mut self) -> BTreeSet<u8> {
         let mut healthy = self.running_voters();
-        healthy.retain(|number| self.machine(*number).is_healthy(FreeSpace::Plenty));
+        healthy.retain(|number| self.machine(*number).can_vote(FreeSpace::Plenty));
+        let mut sound = healthy.clone();
+        sound.retain(|number| {
+            self.machine(*number).is_healthy(FreeSpace::Plenty) && !self.disk(*number).is_log_only
+        });
         let (faults, quorums) = (self.faults.borrow().clone(), self.model.quorums(&self.newest));
         let is_apart = |one: u8, other: u8| match faults.partial.lookups {
             Some(LookupFault::Failing | LookupFault::Wrong) => faults.is_cut(one, other),
@@ -150,12 +158,13 @@ impl World {
         };
         in_working_quorum(&healthy, is_apart, |chosen| {
             let uids = Vec::from_iter(chosen.iter().map(|number| self.uid(*number)));
-            quorums.iter().all(|quorum| quorum.can_elect(&|uid| uids.contains(uid)))
+            chosen.iter().any(|number| sound.contains(number))
+                && quorums.iter().all(|quorum| quorum.can_elect(&|uid| uids.contains(uid)))
         })
     }
 
     /// A node that gets no entries admits no write if it has missed a change of the tokens.
-    fn admits_writes(&mut self, number: u8, reports: &[Report]) -> bool {
+    pub(super) fn admits_writes(&mut self, number: u8, reports: &[Report]) -> bool {
         let may_lag = self.awake().into_iter().any(|other| self.faults.borrow().is_cut(number, other));
         let uid = self.uid(number);
         let applied = reports.iter().find(|it| it.uid == uid).and_then(|it| it.number("/node/applied"));
@@ -169,10 +178,17 @@ impl World {
         Ok(())
     }
 
-    /// Sends a large write to each voter with a state. The model does not follow the key.
-    fn write_through_voters(&mut self, via: u8) -> BTreeMap<u8, Result<Response, Silence>> {
+    /// Sends a large write to each voter with a state that works. The model does not follow the key.
+    pub(super) fn write_through_voters(&mut self, via: u8) -> BTreeMap<u8, Result<Response, Silence>> {
         let mut voters = self.running_voters();
-        voters.retain(|number| !self.disk(*number).is_log_only && [0, *number].contains(&via));
+        voters.retain(|number| [0, *number].contains(&via));
+        self.write_through(voters)
+    }
+
+    pub(super) fn write_through(&mut self, mut voters: Vec<u8>) -> BTreeMap<u8, Result<Response, Silence>> {
+        voters.retain(|number| {
+            !self.disk(*number).is_log_only && !self.machine(*number).condition().state_hangs
+        });
         let (method, path, body) = self.put_value_request("progress", "p".repeat(VALUE_BYTES));
         let requests = Vec::from_iter(voters.iter().map(|number| {
             let (address, headers) = (self.machine(*number).addresses[0], self.token_header(*number) + JSON);

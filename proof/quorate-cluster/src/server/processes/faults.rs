@@ -94,9 +94,10 @@ impl Hardware for Processes {
     }
 
     fn supports(&self, verb: Verb) -> bool {
-        let needs_simulation =
-            matches!(verb, Verb::Throttle | Verb::Bandwidth | Verb::ClockAhead | Verb::ClockBack)
-                || (Verb::DropLarge..=Verb::Lookups).contains(&verb);
+        let needs_simulation = matches!(
+            verb,
+            Verb::HangState | Verb::Throttle | Verb::Bandwidth | Verb::ClockAhead | Verb::ClockBack
+        ) || (Verb::DropLarge..=Verb::Lookups).contains(&verb);
         !needs_simulation && self.equipment.borrow().library.is_some()
     }
 

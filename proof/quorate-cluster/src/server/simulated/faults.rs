@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_host::fs::File;
 use quorate_node::testing;
@@ -132,6 +133,13 @@ impl Hardware for Hosts {
         let volumes =
             Vec::from_iter(machines.iter().map(|machine| (machine.number.into(), machine.volume())));
         simulation::impose(&self.world, faults, self.timing, &volumes);
+        for machine in machines.iter().filter(|machine| faults.of(machine.number).state_hangs) {
+            for folder in ["state", "snapshots"] {
+                self.world
+                    .machine(address(machine.number))
+                    .set_sync_time(machine.data().join(folder), Duration::MAX);
+            }
+        }
         for (number, volume) in volumes {
             let volume = faults.of(number).lacks_descriptors.then_some(volume);
             self.condition(address(number), |condition| condition.without_descriptors = volume);
