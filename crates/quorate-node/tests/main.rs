@@ -25,6 +25,7 @@ mod history;
 mod idempotency;
 mod idempotency_upgrades;
 mod identity;
+mod leadership;
 mod lifecycle;
 mod links;
 mod members;

@@ -145,14 +145,16 @@ async fn the_page_lists_each_event_once() {
         };
         const [first, second] = [{ member: 1, term: 2 }, { member: 2, term: 3 }];
         const [alarm, learner] = [{ alarm: "no_leader", text: "<b>" }, { member: 4, kind: "learner" }];
-        run(1, 0, [10, "elected", first], [1000, "added", learner], [5000, "silent", { member: 4 }]);
+        run(1, 0, [10, "elected", first], [1000, "added", learner], [5000, "silent", { member: 4 }],
+          [23000, "gave_way", { term: 2, reason: "its disk is full" }]);
         run(2, -500, [600, "elected", first], [1900, "added", learner], [20500, "raised", alarm], [24500, "elected", second],
           [25500, "ended", alarm], [27000, "silent", { member: 4 }], [27000, "silent", { member: 1 }], [28000, "unknown"]);
         run(3, 0, [20400, "raised", alarm], [24100, "elected", second], [30000, "elected", first], [31000, "removed", { member: 4 }]);
         for (const { text, detail = "" } of story()) console.log(`${text}|${detail}`);
     "#;
     let expected = "Node 1 leads|term 2\nNode 4 was added as a learner|\nNode 4 stopped responding|\n\
-                    Nodes 2, 3: <b>|ended after 5 s\nNode 2 took over from node 1|term 3\nNode 1 stopped responding|\n\
+                    Nodes 2, 3: <b>|ended after 5 s\n\
+                    Node 2 took over from node 1|term 3, node 1 gave way: its disk is full\nNode 1 stopped responding|\n\
                     Node 4 was removed|\n";
     prints(cases, expected).await;
 }

@@ -297,7 +297,7 @@ function story() {
   for (const { event, run, term, reason } of events) if (event === "gave_way") reasons.set(`${term} ${run.node}`, reason);
   const why = ({ term, member }) => {
     const reason = reasons.get(`${term} ${member}`);
-    return reason ? `node ${member} gave way: ${reason}` : `the voters had lost contact with node ${member}`;
+    return reason ? `node ${member} gave way: ${reason}` : "without a recorded handover";
   };
   let led;
   for (const event of events.sort((one, other) => one.at - other.at)) {

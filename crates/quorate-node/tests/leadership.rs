@@ -1,0 +1,151 @@
+//! Who leads, with real nodes. `proof/quorate-leadership` has the decisions of the policy, and the cluster checker combines the faults.
+
+use std::time::Duration;
+
+use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::testing::{Program, TestCluster, World};
+use quorate_node::{Builder, NodeId};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::common::Words;
+use crate::common::fleet::{Lines, replica};
+use crate::names::{address, builder};
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Three voters. Node 1 leads.
+fn cluster(options: fn(NodeId, Builder) -> Builder) -> TestCluster<Words> {
+    let mut cluster =
+        TestCluster::start(1, 3, Program::new(Words::default).heartbeat(TIMEOUT / 10).options(options));
+    cluster.propose("before".to_owned()).unwrap();
+    cluster.pass(TIMEOUT * 5);
+    assert_eq!(cluster.leader(), 1);
+    cluster
+}
+
+fn log_only_third(id: NodeId, builder: Builder) -> Builder {
+    if id == 3 { builder.log_only() } else { builder }
+}
+
+fn term(cluster: &mut TestCluster<Words>, id: NodeId) -> u64 {
+    cluster.run(id, async |node| node.status().term)
+}
+
+/// Kills the leader while node 2 lacks entries. Returns the number of elections until node 2 has written, and the time that this took.
+fn fail_over_to_lagging_voter(cluster: &mut TestCluster<Words>, missed: usize) -> (u64, Duration) {
+    let before = term(cluster, 1);
+    cluster.shutdown(2);
+    for number in 0..missed {
+        cluster.propose_on(1, format!("missed {number}")).unwrap();
+    }
+    cluster.pass(TIMEOUT);
+    cluster.kill(1);
+    cluster.restart(2);
+
+    let (count, pause) = cluster.run(2, async |node| {
+        let began = Instant::now();
+        (node.propose("after".to_owned()).await.unwrap(), began.elapsed())
+    });
+    assert_eq!(count as usize, missed + 2);
+    (term(cluster, 2) - before, pause)
+}
+
+#[test]
+fn a_voter_fetches_from_the_log_only_one_which_does_not_lead() {
+    let (elections, pause) = fail_over_to_lagging_voter(&mut cluster(log_only_third), 600);
+    assert!(elections == 1 && pause < TIMEOUT * 2, "{elections} elections in {pause:?}");
+}
+
+#[test]
+fn before_cluster_version_6_the_log_only_voter_leads_to_pass_its_entries_on() {
+    let mut cluster = cluster(|id, builder| log_only_third(id, builder).hold_cluster_version());
+    assert_eq!(fail_over_to_lagging_voter(&mut cluster, 3).0, 2);
+}
+
+#[test]
+fn a_voter_fetches_a_snapshot_from_one_that_is_less_fit() {
+    let mut cluster = cluster(|_, builder| builder.snapshot_every(10).snapshot_keep(0));
+    let before = term(&mut cluster, 1);
+    cluster.shutdown(2);
+    for number in 0..100 {
+        cluster.propose_on(1, format!("missed {number}")).unwrap();
+    }
+    cluster.pass(TIMEOUT * 5);
+    cluster.fill_disk(3);
+    cluster.pass(TIMEOUT * 5);
+    cluster.kill(1);
+    cluster.restart(2);
+    cluster.pass(TIMEOUT * 4);
+
+    let status = cluster.run(2, async |node| node.status());
+    assert_eq!((status.leader, status.term), (Some(2), before + 1));
+    assert!(cluster.read_stale(2, |words| words.0.contains("missed 50")));
+}
+
+#[test]
+fn a_healthy_cluster_exchanges_no_reports() {
+    let mut cluster = cluster(|id, builder| builder.priority(u8::from(id == 1)));
+    for _ in 0..10 {
+        cluster.propose("more".to_owned()).unwrap();
+        cluster.pass(TIMEOUT);
+        assert!((1..=3).all(|id| cluster.run(id, async |node| node.quorum().running.is_empty())));
+    }
+}
+
+#[test]
+fn the_history_has_the_reason_of_a_leader_that_has_stopped() {
+    let mut cluster = cluster(|_, builder| builder);
+    let term = term(&mut cluster, 1);
+    cluster.shutdown(1);
+    cluster.pass(TIMEOUT);
+
+    let history = cluster.run(2, async |node| json!(node.history(Duration::MAX).await));
+    let mut events =
+        history["runs"].as_array().unwrap().iter().flat_map(|run| run["events"].as_array().unwrap());
+    let event = events.find(|event| event["event"] == "gave_way").unwrap();
+    assert_eq!((&event["term"], &event["reason"]), (&json!(term), &json!("it is stopping")));
+}
+
+/// The leader reaches only 2, whose disk is full, and 3, whose snapshots hang.
+#[test]
+fn a_group_leaves_a_leader_that_only_an_unfit_voter_links_to_the_voters_with_space() {
+    let world = World::new(1);
+    let nodes = [1, 2, 3, 4, 5].map(|id| {
+        let process = world.machine(address(id)).start();
+        let started = world.block_in(&process, async {
+            let builder =
+                if id == 1 { builder(id).bootstrap() } else { builder(id).join_as_learner("10.0.0.1:7001") };
+            Fleet::start(builder.request_timeout(TIMEOUT * 30), |_| Lines::default()).await.unwrap()
+        });
+        (process, started.unwrap())
+    });
+    let (process, first) = &nodes[0];
+    let created = world.block_in(process, async {
+        first
+            .create(1, Placement::voters([1, 2, 3, 4, 5]).preferring(1))
+            .await?
+            .propose("before".to_owned())
+            .await?;
+        replica(first, 1, |status| status.leader == Some(1)).await;
+        first.group(1).propose("led".to_owned()).await
+    });
+    assert_eq!(created.unwrap(), Ok(2));
+
+    for (from, to) in [(1, 4), (4, 1), (1, 5), (5, 1)] {
+        world.cut(address(from), address(to));
+    }
+    world.machine(address(2)).disk("/").set_capacity(Some(0));
+    world.machine(address(3)).set_sync_time("/data/snapshots", Duration::MAX);
+    let (process, fourth) = &nodes[3];
+    let written = world.block_in(process, async {
+        let began = Instant::now();
+        // An idle node probes its disks only now and then.
+        while began.elapsed() < TIMEOUT * 40 {
+            drop(fourth.with_timeout(TIMEOUT).group(1).propose("during".to_owned()).await);
+            World::pass(TIMEOUT).await;
+        }
+        fourth.group(1).propose("after".to_owned()).await
+    });
+    assert!(written.as_ref().unwrap().is_ok(), "{written:?}");
+}
