@@ -9,7 +9,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `driver.rs`, `driver/` | rounds, and all work that concerns several replicas. Begin with `round`. |
-//! | `replica.rs`, `replica/` | one replica: its Raft core, its state machine and its callers. Begin with `turn`. |
+//! | `replica.rs`, `replica/` | one replica: its Raft core, its state machine, its callers and its other parts. Begin with `turn`. |
 //! | `context.rs` | the resources that the driver lends to a replica, and the results of jobs |
 //! | `scheduling.rs`, `window.rs` | queues, permits, worker threads, and flow control for commands |
 //! | `links.rs`, `links/`, `framed.rs` | the streams to other nodes, which all groups share |
@@ -29,19 +29,20 @@
 //!    (`replica/messages.rs`), as Raft messages do. Unlike in etcd's raft, a follower responds with `NotLeader`, and
 //!    the client tries again. A follower relays a call (`pass_on`) only for a node that cannot reach the leader.
 //! 3. `propose_command` (`replica/calls.rs`) admits the command, and `propose` gives it a log id.
-//! 4. In the leader's `turn`, `stage_writes` (`replica.rs`) appends the entry to the shared log, and `send_append`
-//!    (`replica/messages.rs`) writes it to the links. `flush` (`driver.rs`) starts the sync, and sends the frames.
+//! 4. In the leader's `turn`, `stage_writes` (`replica/writes.rs`) appends the entry to the shared log, and
+//!    `send_append` (`replica/messages.rs`) writes it to the links. `flush` (`driver.rs`) starts the sync, and sends the
+//!    frames.
 //! 5. A follower takes the entry in `receive_entries` (`replica/messages.rs`), and stages it in its turn. After the
-//!    sync, `note_durable` (`driver.rs`) tells its core, and `send_durable_responses` (`replica/messages.rs`)
+//!    sync, `note_durable` (`driver.rs`) tells its core, and `send_durable` (`replica/responses.rs`)
 //!    acknowledges the entry.
 //! 6. The leader's core commits the entry once `take_response` (`replica/messages.rs`) and `note_durable` have reported
 //!    a quorum.
-//! 7. `start_next_job` (`replica/apply.rs`) lets a worker run `apply_up_to`, which calls the application through
-//!    `ReplicaState::apply` (`fleet/store/replica_state/entries.rs`). The result returns through `take_result`
-//!    (`driver.rs`) and `finish_job` (`replica.rs`) to `applied` (`replica/apply.rs`).
-//! 8. `complete` (`replica/proposers.rs`) finds the caller by the log index, and `complete_call` (`context.rs`) sends
-//!    the outcome. If the call was forwarded, `complete_request` (`driver/incoming.rs`) wakes the caller on its node.
-//!    The response is the leader's, so a replica on the caller's node may not have applied the entry yet.
+//! 7. `start_next_job` (`replica/jobs.rs`) lets a worker run `apply_up_to` (`replica/apply.rs`), which calls the
+//!    application through `ReplicaState::apply` (`fleet/store/replica_state/entries.rs`). The result returns through
+//!    `take_result` (`driver.rs`) to `finish_job` and `applied` (`replica/jobs.rs`).
+//! 8. `complete` (`replica/proposers.rs`) finds the caller by the log index, and `CallOrigin::complete` (`context.rs`)
+//!    sends the outcome. If the call was forwarded, `complete_request` (`driver/incoming.rs`) wakes the caller on its
+//!    node. The response is the leader's, so a replica on the caller's node may not have applied the entry yet.
 //!
 //! # A move of a replica
 //!
@@ -51,11 +52,12 @@
 //!    lists both the old replica and the new one.
 //! 2. On each node, `follow_catalog` (`driver/reconcile.rs`) gives the plan to the group's replica. On the new node,
 //!    `create` first makes an empty one.
-//! 3. In each turn, the leader runs `follow_plan` and `advance_move` (`replica/moves.rs`). `next_members` first adds
-//!    the new replica as a learner.
-//! 4. The learner gets entries as in a write. If those are purged, `send_snapshot` (`replica/snapshot_sending.rs`)
-//!    sends a snapshot to `begin_reception` (`driver/receptions.rs`). When its data is complete, `offer`, `install` and
-//!    `installed` (`replica/snapshot_receiving.rs`) replace the learner's state.
+//! 3. In each turn, the leader runs `follow_plan` (`replica.rs`) and `advance` (`replica/moves.rs`). `next_members`
+//!    first adds the new replica as a learner.
+//! 4. The learner gets entries as in a write. If those are purged, `send_snapshot` (`replica/messages.rs`)
+//!    sends a snapshot to `begin_reception` (`driver/receptions.rs`). When its data is complete, `offer`
+//!    (`replica/messages.rs`) passes it to the core. `install` and `installed` (`replica/snapshot_receiving.rs`) then
+//!    replace the learner's state.
 //! 5. Once the learner `is_ready`, `next_members` changes the voters through a joint configuration. Then `report` (all
 //!    in `replica/moves.rs`) proposes `CatalogCommand::Settle`, which removes the old replica from the plan.
 //!    `Fleet::place` returns when its node has applied that command (`until_placed`), and does not wait for step 6.

@@ -23,7 +23,7 @@ use crate::api::member::NodeId;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use crate::fleet::model::types::{Counters, GroupId, Limits};
-use crate::fleet::model::wire::{CallOutcome, LinkResponse, ReplicaResponse};
+use crate::fleet::model::wire::{CallOutcome, ReplicaResponse};
 use crate::fleet::runtime::timer_queue::TimerQueue;
 use crate::fleet::store::deduplication::NodeUsage;
 use crate::fleet::store::engine::slots::Slots;
@@ -171,12 +171,7 @@ pub(crate) enum JobResult {
         first: Option<u64>,
         failure: StateError,
     },
-    Frozen {
-        frozen: Box<FrozenReplica>,
-        /// The size of its snapshot, if that was measured.
-        size: Option<u64>,
-        permit: OwnedSemaphorePermit,
-    },
+    Frozen(Box<FrozenSnapshot>),
     Built(Result<BuiltSnapshot, StateError>),
     /// A snapshot for a peer, in this session of the core's replication stream.
     Opened {
@@ -193,6 +188,14 @@ pub(crate) enum JobResult {
     DeletionFailed,
     Failed(StateError),
     Nothing,
+}
+
+/// A frozen state, and the permit to write its snapshot.
+pub(crate) struct FrozenSnapshot {
+    pub(crate) frozen: FrozenReplica,
+    /// The size of the snapshot, if that was measured.
+    pub(crate) size: Option<u64>,
+    pub(crate) permit: OwnedSemaphorePermit,
 }
 
 /// A snapshot that is durable.
@@ -212,6 +215,16 @@ pub(crate) fn report_unstored(group: GroupId, error: io::Error) -> StateError {
 pub(crate) enum CallOrigin {
     Here(oneshot::Sender<CallOutcome>),
     There(ResponseTarget),
+}
+
+impl CallOrigin {
+    pub(crate) fn complete(self, links: &mut Links, outcome: CallOutcome) {
+        match self {
+            // The caller may have given up.
+            Self::Here(caller) => drop(caller.send(outcome)),
+            Self::There(requester) => links.respond_to(requester, ReplicaResponse::Call(outcome)),
+        }
+    }
 }
 
 /// Receives the state of a replica, or why the replica has failed. Dropped if there is no such replica.
@@ -271,18 +284,6 @@ impl DriverContext {
     /// False if a majority has outvoted the state of this replica.
     pub(crate) fn serves(&self, key: Key) -> bool {
         self.inner.local.state().divergences.serves(key)
-    }
-
-    pub(crate) fn respond(&mut self, requester: ResponseTarget, response: ReplicaResponse) {
-        self.links.respond(requester.stream, &LinkResponse::Replica { number: requester.number, response });
-    }
-
-    pub(crate) fn complete_call(&mut self, caller: CallOrigin, outcome: CallOutcome) {
-        match caller {
-            // The caller may have given up.
-            CallOrigin::Here(caller) => drop(caller.send(outcome)),
-            CallOrigin::There(requester) => self.respond(requester, ReplicaResponse::Call(outcome)),
-        }
     }
 
     /// Runs blocking work for a replica. An error stops the replica.

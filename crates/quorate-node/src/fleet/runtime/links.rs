@@ -445,6 +445,17 @@ impl Links {
         Some(number)
     }
 
+    /// [Sends a request](Self::send_request) whose response goes to the replica `key`.
+    pub(crate) fn send_raft_request(
+        &mut self,
+        key: Key,
+        peer: ReplicaId,
+        request: ReplicaRequest,
+        sent: SentRequest,
+    ) -> Option<u64> {
+        self.send_request(peer, request, PendingRequest::Raft { key, peer, sent })
+    }
+
     /// Sends a snapshot as a request, if the link is up. Dropping the result ends the transfer with a refusal.
     pub(crate) fn send_snapshot(
         &mut self,
@@ -616,6 +627,11 @@ impl Links {
         {
             let _ = transfer.send(response.clone());
         }
+    }
+
+    /// Responds to the request for a replica.
+    pub(crate) fn respond_to(&mut self, requester: ResponseTarget, response: ReplicaResponse) {
+        self.respond(requester.stream, &LinkResponse::Replica { number: requester.number, response });
     }
 }
 

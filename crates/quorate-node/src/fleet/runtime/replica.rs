@@ -1,21 +1,33 @@
 //! One replica of a group: a [`quorate_core::Replica`], its state machine, and the requests that wait for them.
 //!
 //! It has no task and no timer. The driver passes each input through [`GroupReplica::step`], and then calls [`GroupReplica::turn`], which
-//! pulls work from the core: writes for the shared log, requests for peers, and jobs for the state machine. Each submodule adds the methods
-//! for one subject.
+//! pulls work from the core: writes for the shared log, requests for peers, and jobs for the state machine.
+//!
+//! A replica consists of *parts*, such as [`Elections`] and [`Snapshots`]. The fields of a part are private to its file, and its methods
+//! take the core and the other components that they use as arguments. Only these files have methods of [`GroupReplica`], which connect the
+//! parts:
+//!
+//! | file | subject |
+//! |---|---|
+//! | this one | steps, turns, and the invariants |
+//! | [`messages`], [`calls`], [`jobs`] | the inputs: from peers, from callers, and from workers |
+//! | [`steering`] | who leads |
+//! | [`status`] | reports, which change no part |
+//! | [`open`] | construction |
 
 mod apply;
 mod calls;
 mod elections;
-mod following;
 mod heartbeats;
-mod invariants;
+mod jobs;
 mod leading;
 mod load;
 mod messages;
 mod moves;
 mod open;
 mod proposers;
+mod reads;
+mod responses;
 mod retention;
 mod snapshot_building;
 mod snapshot_receiving;
@@ -23,36 +35,43 @@ mod snapshot_sending;
 mod space;
 mod status;
 mod steering;
+mod takeover;
+mod writes;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_core::Time;
-use quorate_core::log::next_index;
 use quorate_core::message::WriteSeq;
-use quorate_core::work::{Event, InternalEntry, Write};
+use quorate_core::work::{Event, InternalEntry};
 
-use self::apply::ApplyRetry;
-use self::calls::WaitingReader;
+use self::apply::MachineJob;
 pub(crate) use self::elections::CAMPAIGNS_MAX;
-use self::elections::{Elections, FirstCampaign};
-use self::following::Following;
+use self::elections::Elections;
+use self::heartbeats::FollowerEnd;
 use self::leading::Leading;
 use self::load::Loading;
-use self::messages::WaitingResponse;
-use self::moves::FollowedPlan;
-use self::snapshot_building::Building;
+use self::moves::Moves;
+use self::proposers::Proposers;
+use self::reads::{LocalReaders, UnconfirmedReads};
+use self::responses::Responses;
+use self::snapshot_building::{BuildPhase, Snapshots};
 use self::snapshot_receiving::Receiving;
+use self::snapshot_sending::Withholding;
+use self::space::{GroupSpace, ReserveClaim};
 use self::status::WriteRate;
 use self::steering::Steering;
-use super::context::{DriverContext, JobResult, Synced, UnsyncedWrite};
-use crate::fleet::model::catalog::GroupPlan;
-use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId, extend};
+use self::takeover::Takeover;
+use self::writes::Unwritten;
+use super::context::DriverContext;
+use crate::fleet::model::catalog::{CatalogCommand, GroupPlan};
+use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId};
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::StateError;
+
+/// The Raft core of a replica.
+type Core = quorate_core::Replica<LeaderId>;
 
 /// One replica of a group.
 ///
@@ -68,44 +87,41 @@ use crate::state::application::error::StateError;
 /// | R3 | A leader has the same peers as its core. It counts a peer as coalesced only after a heartbeat to that peer. |
 /// | R4 | Proposers wait for entries of the log, in log order. |
 /// | R5 | A follower is in a coalesced set only for the leader of its current vote. |
-/// | R6 | `unwritten` holds exactly the entries of the appends that the core has not handed out; see `stage_writes`. |
+/// | R6 | `unwritten` holds exactly the entries of the appends that the core has not handed out; see [`Unwritten::stage_writes`]. |
 /// | R7 | The state machine has one job at a time, and the load comes before all others. |
 /// | R8 | The core installs only a snapshot that was received, and none while another snapshot is built. |
 pub(crate) struct GroupReplica {
     pub(crate) group: GroupId,
     pub(crate) generation: u64,
-    core: quorate_core::Replica<LeaderId>,
+    core: Core,
     machine: Arc<ReplicaState>,
     /// `None` after a start, until the catalog has caught up.
     plan: Option<Arc<GroupPlan>>,
-    /// One for each recent membership. A leader with an older plan must not move the group back.
-    followed: Vec<FollowedPlan>,
+    moves: Moves,
 
-    /// Entries for the next appends to the log.
-    unwritten: VecDeque<Bytes>,
-    /// In the order of their requests.
-    responses: VecDeque<WaitingResponse>,
+    unwritten: Unwritten,
+    responses: Responses,
 
-    loading: Option<Box<Loading>>,
-    /// Start time of the job that runs on the state machine, unless that job is the load.
-    busy_since: Option<Time>,
-    apply_retry: Option<Box<ApplyRetry>>,
-
-    /// Size of the newest snapshot. 0 if there is none, or only the marker of a state on disk.
-    snapshot_file_bytes: u64,
-    building: Building,
+    loading: Loading,
+    job: MachineJob,
+    snapshots: Snapshots,
     receiving: Receiving,
-    /// Whether the shared log keeps entries for another member; see [`retention`].
-    retains_entries: bool,
 
     elections: Elections,
-    first_campaign: Option<FirstCampaign>,
     leading: Leading,
-    following: Following,
+    proposers: Proposers,
+    reads: UnconfirmedReads,
+    /// It outlasts a leadership. Otherwise, voters with the same problem would pass the leadership around without a pause.
+    withholding: Option<Box<Withholding>>,
+
+    following: FollowerEnd,
+    takeover: Takeover,
+    reserve: ReserveClaim,
+
     steering: Option<Box<Steering>>,
     pub(crate) writes: WriteRate,
 
-    readers: Vec<WaitingReader>,
+    readers: LocalReaders,
     /// The time under which the driver keeps this replica among its deadlines.
     pub(crate) armed: Option<Time>,
     /// Why the driver must stop this replica.
@@ -129,6 +145,29 @@ impl GroupReplica {
         self.core.id().since
     }
 
+    fn space(&self) -> GroupSpace<'_> {
+        GroupSpace::new(&self.core, &self.machine, &self.snapshots, &self.leading)
+    }
+
+    pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
+        self.plan = Some(plan);
+    }
+
+    /// See [`Elections::schedule_first_campaign`].
+    pub(crate) fn schedule_first_campaign(&mut self, now: Time) {
+        self.elections.schedule_first_campaign(now);
+    }
+
+    /// Drops the stored responses that no caller has asked for since several calls of this. See [`ReplicaState::expire_responses`].
+    pub(crate) fn expire_responses(&self) {
+        self.machine.expire_responses();
+    }
+
+    /// The writes up to `seq` are durable.
+    pub(crate) fn flushed(&mut self, now: Time, seq: WriteSeq) {
+        self.core.flushed(now, seq);
+    }
+
     /// Runs `step` on this replica. Each input to the core must pass through here, for rules 1, 2 and 5 of [`heartbeats`].
     ///
     /// Before, the core learns of the coalesced heartbeats since the last step. Afterwards, the replica leaves the coalesced sets in which
@@ -138,7 +177,8 @@ impl GroupReplica {
         context: &mut DriverContext,
         step: impl FnOnce(&mut Self, &mut DriverContext) -> T,
     ) -> T {
-        self.process_coalesced_heartbeats(context);
+        self.following.replay_heartbeat(&mut self.core, &context.links);
+        self.leading.replay_acknowledgements(&mut self.core, &mut context.links, context.now);
         let leader_before = self.core.leader_id().copied();
 
         let result = step(self, context);
@@ -172,20 +212,23 @@ impl GroupReplica {
         // `send_requests` needs the current `peers`, and `stage_writes` needs each entry of the core in `unwritten`.
         self.finish_step(context);
 
-        if let Err(failure) = self.stage_writes(context) {
+        let staged = self.unwritten.stage_writes(&mut self.core, &context.setup.log, &mut context.unsynced);
+        if let Err(failure) = staged {
             self.fail(failure);
             return None;
         }
-        self.send_durable_responses(context);
+        self.responses.send_durable(&self.core, &mut context.links);
         self.send_requests(context);
-        self.release_campaign(context.now);
+        self.elections.release_permit(&self.core, context.now);
 
-        self.confirm_reads(context);
-        self.serve_readers();
+        self.reads.confirm(&self.core, &mut context.links, context.now);
+        if !self.loading.is_pending() {
+            self.readers.serve(&self.core, &self.machine);
+        }
         self.start_next_job(context);
 
         let next_wake = if self.leads() { self.machine.next_timer(context.key_retention) } else { None };
-        self.set_next_wake(context, next_wake);
+        self.leading.set_next_wake(&context.setup.timers, self.replica_id(), next_wake);
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {
             context.ready.push(self.key());
@@ -197,37 +240,86 @@ impl GroupReplica {
     fn next_turn(&self, context: &mut DriverContext) -> Option<Time> {
         let deadline = if self.is_quiesced(context) { None } else { self.deadline() };
         // A leader without peers has no deadline of its own.
-        let awaits_report = self.leads() && self.has_plan_work() && self.leading.report_at > context.now;
+        let awaits_report = self.leads() && self.has_plan_work() && self.moves.report_at() > context.now;
         // Neither has a follower that stands aside.
-        let decides_again = self.is_steering() && self.following.coalesced.is_none();
+        let decides_again = self.is_steering() && !self.following.is_coalesced();
         let timers = [
             deadline,
             decides_again.then(|| context.now + self.core.options().heartbeat_interval),
-            awaits_report.then_some(self.leading.report_at),
-            self.elections.held_until,
-            self.first_campaign.map(|campaign| campaign.at),
-            self.apply_retry.as_ref().map(|retry| retry.at),
-            self.building.retry_at(context.now),
-            self.load_retry_at(context.now),
+            awaits_report.then_some(self.moves.report_at()),
+            self.elections.next_timer(),
+            self.job.retry_at(),
+            self.snapshots.retry_at(context.now),
+            self.loading.retry_at(context.now),
         ];
         timers.into_iter().flatten().min()
+    }
+
+    /// When the timer of the core is due; see [`Elections::deadline`]. A replica that loads its state has none.
+    fn deadline(&self) -> Option<Time> {
+        self.elections.deadline(&self.core).filter(|_| !self.loading.is_pending())
+    }
+
+    /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
+    fn is_quiesced(&self, context: &mut DriverContext) -> bool {
+        if !self.leads() {
+            return self.following.is_coalesced();
+        }
+
+        self.leading.needs_no_heartbeats(&self.core, &mut context.links)
+            && !self.preferred().is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
+            && !self.has_plan_work()
+            && !self.is_steering()
+            && !self.core.has_commit_to_pass_on()
+            && self.reads.is_empty()
     }
 
     fn run_timers(&mut self, context: &DriverContext) {
         let now = context.now;
         self.steer(context);
-        self.run_first_campaign(context);
-        self.try_take_over(context);
+        self.elections.run_first_campaign(&mut self.core, &context.setup.host, now);
+        self.takeover.try_take_over(&mut self.core, &context.setup.host, now, self.loading.is_pending());
 
         // A coalesced follower needs no election timer. The driver wakes it when its leader stops coalescing, or the stream ends.
-        if self.following.coalesced.is_none() && self.deadline().is_some_and(|deadline| deadline <= now) {
+        if !self.following.is_coalesced() && self.deadline().is_some_and(|deadline| deadline <= now) {
             self.core.timeout(now, context.setup.host.random());
             // The commit index normally travels with the next entries. None came before the timer, so send it separately.
             self.core.pass_commit_on();
             self.leading.end_pauses(now);
         }
-        if self.leading.peers.is_empty() {
+        if self.leading.peer_count() == 0 {
             self.core.pass_commit_on();
+        }
+    }
+
+    /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
+    fn has_plan_work(&self) -> bool {
+        let is_leaving = !self.core.effective_membership().membership.is_voter(self.core.id());
+        is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
+    }
+
+    /// On a leader: takes the next step of a [move](moves), or of the removal of the group.
+    fn follow_plan(&mut self, context: &mut DriverContext) {
+        if self.core.leading().is_none() {
+            return;
+        }
+        if self.machine.is_sealed() {
+            // The caller that sealed the group may be gone.
+            let removal = CatalogCommand::Remove { group: self.group, generation: self.generation };
+            return self.moves.report(&self.core, context, removal);
+        }
+
+        // The core lets a leader that has become a learner go on leading.
+        let learners = self.core.effective_membership().membership.learners();
+        if learners.contains(self.core.id()) && !self.core.is_changing() {
+            self.step_down(context);
+        }
+
+        if let Some(plan) = &self.plan
+            && plan.is_moving
+            && let Some(current) = self.moves.changeable_members(&self.core, self.failure.is_some())
+        {
+            self.moves.advance(&mut self.core, &mut self.unwritten, context, self.group, plan, &current);
         }
     }
 
@@ -236,7 +328,7 @@ impl GroupReplica {
         for entry in self.core.take_internal_entries() {
             match entry {
                 InternalEntry::Blank(id) => {
-                    self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))
+                    self.unwritten.push(EntryHeader { id, kind: EntryKind::Blank }.entry(&[]))
                 }
                 // The core leaves a joint configuration by itself only on request. `moves.rs` proposes each membership instead, with
                 // the revision of its plan.
@@ -250,19 +342,22 @@ impl GroupReplica {
         }
 
         self.check_core();
-        self.update_coalescing(context);
+        // Rules 2 and 5 of `heartbeats.rs`.
+        self.following.leave_if_vote_changed(&self.core, &mut context.links);
+        self.leading.update_peers(&self.core, &mut context.links);
     }
 
     fn handle_event(&mut self, context: &mut DriverContext, event: &Event<LeaderId>) {
         // Thousands of groups elect at once, so only faults are logged by default.
         tracing::debug!(group = self.group, replica_id = %self.replica_id(), ?event);
         match event {
-            Event::Campaign { pre: true, .. } => self.note_pre_vote(),
+            Event::Campaign { pre: true, .. } => self.elections.note_pre_vote(&self.core),
             Event::Campaign { pre: false, .. } => {
-                self.count_election(context);
-                self.back_off(context);
+                let DriverContext { setup, counters, next_failover, now, .. } = context;
+                self.elections.count_election(&self.core, counters, next_failover, *now);
+                self.elections.back_off(&self.core, &setup.host, *now);
             }
-            Event::Leading(_) => self.end_campaign(),
+            Event::Leading(_) => self.elections.end_campaign(),
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
                 self.end_leadership(context);
@@ -279,6 +374,13 @@ impl GroupReplica {
         }
     }
 
+    /// Tells the followers and all waiting callers that this replica does not lead any more.
+    fn end_leadership(&mut self, context: &mut DriverContext) {
+        self.leading.end(&mut context.links, &context.setup.timers, self.replica_id());
+        self.proposers.abandon(&mut context.links, &mut context.window);
+        self.reads.abandon(&mut context.links);
+    }
+
     fn fail(&mut self, failure: impl Into<StateError>) {
         self.failure.get_or_insert(failure.into());
     }
@@ -286,90 +388,107 @@ impl GroupReplica {
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
     pub(crate) fn end(mut self: Box<Self>, context: &mut DriverContext) {
         self.end_leadership(context);
-        self.leave_coalesced_set(context);
-        for waiting in &self.responses {
-            context.respond(waiting.requester, ReplicaResponse::Refused);
-        }
+        self.following.leave(&mut context.links, self.core.id().since);
+        self.responses.refuse_all(&mut context.links);
         if let Some(sender) = self.receiving.sender() {
-            context.respond(sender, ReplicaResponse::Refused);
+            context.links.respond_to(sender, ReplicaResponse::Refused);
         }
-        self.end_campaign();
+        self.elections.end_campaign();
 
         self.machine.end();
         context.ended.push((self.key(), self.machine.clone()));
         context.dispose(self.key(), self);
     }
 
-    /// Stages the writes for the log. They are readable at once.
-    fn stage_writes(&mut self, context: &mut DriverContext) -> Result<(), StateError> {
-        let key = self.key();
-        let log = &context.setup.log;
-        while let Some(write) = self.core.next_write() {
-            let (seq, position) = match write {
-                Write::Vote { seq, vote } => (seq, log.save_vote(key, &extend(Vec::new(), &vote))?),
-                Write::Append { seq, first, last } => {
-                    let entries = self.take_unwritten(first, last.index)?;
-                    (seq, log.append(key, first, &entries)?)
-                }
-                Write::Truncate { seq, after } => (seq, log.truncate(key, next_index(after.as_ref()))?),
-                Write::Purge { upto } => {
-                    log.purge(key, upto.index, &extend(Vec::new(), &upto))?;
-                    self.core.purge_finished(&upto);
-                    continue;
-                }
-                Write::Committed { commit } => {
-                    log.save_committed(key, commit.index)?;
-                    self.core.commit_saved(commit);
-                    continue;
-                }
-            };
-            self.core.written(seq);
-            context.unsynced.push_back(UnsyncedWrite { position, key, action: Synced::Write(seq) });
-        }
-
-        // The next append would store these entries under the indexes of others.
-        if !self.unwritten.is_empty() {
-            return Err(StateError::broken("invariant R6 is broken: an entry belongs to no append"));
-        }
-        self.unwritten.shrink_to(4);
-        Ok(())
-    }
-
-    /// The entries for one append. With fewer, the replica would acknowledge entries that it has not stored.
-    fn take_unwritten(&mut self, first: u64, last: u64) -> Result<Vec<Bytes>, StateError> {
-        match usize::try_from(last - first + 1) {
-            Ok(count) if count <= self.unwritten.len() => Ok(self.unwritten.drain(..count).collect()),
-            _ => Err(StateError::broken(format!("invariant R6 is broken: an append lacks entry {last}"))),
+    /// R1. A lying peer or a damaged disk can break the core, so this stops the replica instead of asserting. Release
+    /// builds ask only for the violations that the core has noticed by itself.
+    fn check_core(&mut self) {
+        let broken = if cfg!(debug_assertions) { self.core.check().err() } else { self.core.broken() };
+        if let Some(broken) = broken {
+            self.fail(StateError::broken(broken));
         }
     }
 
-    /// The writes up to `seq` are durable.
-    pub(crate) fn flushed(&mut self, now: Time, seq: WriteSeq) {
-        self.core.flushed(now, seq);
+    /// R2 to R8, without R6, which [`Unwritten::stage_writes`] checks. The cost depends only on the members.
+    fn check(&self) {
+        // A failure may have interrupted the step. The driver stops the replica.
+        if self.failure.is_some() {
+            return;
+        }
+
+        self.leading.check(&self.core);
+        if self.leads() {
+            self.proposers.check(self.core.log().next_index());
+        } else {
+            let is_vacant = self.proposers.is_empty() && self.reads.is_empty();
+            assert!(is_vacant, "R2: nothing waits for a replica that does not lead");
+        }
+        self.following.check(&self.core);
+        self.check_jobs();
     }
 
-    /// Takes the result of a job.
-    pub(crate) fn finish_job(&mut self, context: &mut DriverContext, done: JobResult) {
-        match done {
-            JobResult::Loaded(result) => self.loaded(context.now, result),
-            JobResult::Applied { last, outcomes, is_complete } => {
-                self.applied(context, last, outcomes, is_complete)
-            }
-            JobResult::ReadFailed { peer, ticket, first, failure } => {
-                self.read_failed(context, peer, ticket, first, failure)
-            }
-            JobResult::Read { peer, append, entries } => self.send_entries(context, peer, &append, entries),
-            JobResult::Frozen { frozen, size, permit } => self.build(context, *frozen, size, permit),
-            JobResult::Built(built) => self.built(context, built),
-            JobResult::Opened { ticket, session, snapshot } => {
-                self.begin_snapshot_transfer(context, ticket, session, *snapshot)
-            }
-            JobResult::Installed(bytes) => self.installed(context, bytes),
-            JobResult::Failed(failure) => self.fail(failure),
-            JobResult::Checkpoint(_)
-            | JobResult::SlotsDestroyed
-            | JobResult::DeletionFailed
-            | JobResult::Nothing => debug_assert!(false, "the driver takes the results of its own jobs"),
+    fn check_jobs(&self) {
+        let is_busy = self.job.busy_since().is_some();
+        let is_building = self.snapshots.is_building();
+        let is_freezing = self.snapshots.phase() == BuildPhase::Freezing;
+        let is_installing = self.receiving.is_installing();
+
+        let jobs = u8::from(is_freezing) + u8::from(is_installing) + u8::from(self.job.retry_at().is_some());
+        assert!(jobs <= u8::from(is_busy), "R7: the state machine has one job at a time");
+        if self.loading.is_pending() {
+            assert!(!is_busy && !is_building, "R7: the load is the first job");
         }
+
+        let has_file = self.receiving.has_file();
+        assert!(has_file || !self.core.ready().install, "R8: the snapshot to install was received");
+        assert!(!(is_installing && is_building), "R8: only one job replaces the snapshot file");
     }
+}
+
+/// What [`steering`] reads from the parts.
+impl GroupReplica {
+    fn has_space(&self, context: &DriverContext) -> bool {
+        self.space().has_space(context)
+    }
+
+    fn has_full_peer(&self, context: &DriverContext) -> bool {
+        self.space().has_full_peer(context)
+    }
+
+    fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
+        self.space().quorum_lacks_space(context)
+    }
+
+    fn is_full(&self, context: &DriverContext, voter: ReplicaId) -> bool {
+        self.space().is_full(context, voter)
+    }
+
+    fn may_have_space(&self, context: &DriverContext, voter: ReplicaId) -> bool {
+        self.space().may_have_space(context, voter)
+    }
+
+    fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
+        self.space().voter_has_space(context, voter)
+    }
+
+    fn forms_quorum_with_space(&self, context: &DriverContext, asked: ReplicaId, member: ReplicaId) -> bool {
+        self.space().forms_quorum_with_space(context, asked, member)
+    }
+
+    fn apply_stalls_for(&self, now: Time, timeouts: u32) -> bool {
+        self.job.stalls_for(&self.core, now, timeouts)
+    }
+
+    fn is_ready(&self, context: &DriverContext, voter: ReplicaId) -> bool {
+        moves::is_ready(&self.core, &context.links, context.now, voter)
+    }
+
+    fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
+        is_recent(&self.core, now, time)
+    }
+}
+
+/// Whether `time` is less than one lease ago.
+fn is_recent(core: &Core, now: Time, time: Option<Time>) -> bool {
+    time.is_some_and(|time| now < time + core.options().lease)
 }

@@ -108,7 +108,7 @@ impl FleetDriver {
             LinkRequest::Replica { number, to, request } => {
                 let requester = ResponseTarget { stream, number };
                 if self.wake(to, |replica, context| replica.receive(context, requester, request)).is_none() {
-                    self.context.respond(requester, ReplicaResponse::Refused);
+                    self.context.links.respond_to(requester, ReplicaResponse::Refused);
                 }
             }
         }
@@ -153,7 +153,7 @@ impl FleetDriver {
                 // The caller may have given up.
                 let _ = caller.send(outcome);
             }
-            PendingRequest::PassedOn(requester) => self.context.respond(requester, response),
+            PendingRequest::PassedOn(requester) => self.context.links.respond_to(requester, response),
         }
     }
 

@@ -133,7 +133,7 @@ impl FleetDriver {
             reception.stream = None;
         }
         if self.wake(key, |replica, context| replica.offer(context, requester, vote, file)).is_none() {
-            self.context.respond(requester, ReplicaResponse::Refused);
+            self.context.links.respond_to(requester, ReplicaResponse::Refused);
         }
     }
 

@@ -1,14 +1,12 @@
-//! Schedules the jobs of a replica's state machine: to load it, to install a snapshot, to freeze the state for one, or to apply
-//! committed entries.
-//!
-//! A replica has one such job at a time. It runs on a worker's thread, so a slow state machine does not delay the driver.
+//! Applies committed entries to the state machine of a replica, and records whether that state machine is busy.
 
 use std::sync::Arc;
 
 use quorate_core::Time;
 use quorate_core::log::next_index;
 
-use super::GroupReplica;
+use super::Core;
+use crate::cluster::local_member::LocalMember;
 use crate::fleet::model::catalog::GroupPlan;
 use crate::fleet::model::entry::{Key, LogId};
 use crate::fleet::model::types::GroupId;
@@ -22,116 +20,104 @@ use quorate_host::HostDirectory;
 /// Entries in one transaction while a state on disk replays its log.
 const REPLAY_BATCH_ENTRIES: usize = 64;
 
+/// The job that runs on the state machine, unless that job is the load. It applies entries, installs a snapshot, or freezes the state.
+#[derive(Default)]
+pub(super) struct MachineJob {
+    /// The start time. `None` without a job.
+    busy_since: Option<Time>,
+    retry: Option<Box<ApplyRetry>>,
+}
+
 /// A job that a transient error has interrupted. The state machine counts as busy until the job is complete.
-pub(super) struct ApplyRetry {
-    pub(super) at: Time,
+struct ApplyRetry {
+    at: Time,
     /// The last entry to apply.
     last: LogId,
 }
 
-impl GroupReplica {
-    /// Gives the state machine its next job, if it has none.
-    pub(super) fn start_next_job(&mut self, context: &mut DriverContext) {
-        if self.is_loading() {
-            return self.load(context);
-        }
-        self.request_checkpoint(context);
-
-        if let Some(retry) = self.apply_retry.take_if(|retry| retry.at <= context.now) {
-            self.apply(context, retry.last);
-        }
-        if let Some(since) = self.busy_since {
-            return self.hold_build_permit(context, since);
-        }
-
-        if self.install(context) || self.freeze(context) {
-            self.busy_since = Some(context.now);
-        } else if let Some(apply) = self.core.next_apply() {
-            self.busy_since = Some(context.now);
-            self.apply(context, apply.last);
-        }
+impl MachineJob {
+    pub(super) fn busy_since(&self) -> Option<Time> {
+        self.busy_since
     }
 
     /// Whether one job of the state machine has lasted for this number of election timeouts.
-    pub(super) fn apply_stalls_for(&self, now: Time, timeouts: u32) -> bool {
-        let time = self.core.options().election_timeout_max.saturating_mul(timeouts);
+    pub(super) fn stalls_for(&self, core: &Core, now: Time, timeouts: u32) -> bool {
+        let time = core.options().election_timeout_max.saturating_mul(timeouts);
         self.busy_since.is_some_and(|since| now >= since + time)
     }
 
-    /// Starts the job that applies the entries up to `last`.
-    fn apply(&self, context: &mut DriverContext, last: LogId) {
-        let key = self.key();
-        let log = context.setup.log.clone();
-        let machine = self.machine.clone();
-        let group = self.group;
-        let plan = self.plan.clone().filter(|plan| plan.generation == self.generation);
-
-        context.run(key, move || {
-            let mut outcomes = Vec::new();
-            let is_ahead =
-                |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
-            let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(StateError::from);
-            let applied = blanked
-                .and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)));
-
-            match applied {
-                Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
-                Err(error) if error.is_transient() => {
-                    tracing::debug!(
-                        cause = error.to_string(),
-                        "cannot read or store the entries to apply; trying again"
-                    );
-                    Ok(JobResult::Applied { last, outcomes, is_complete: false })
-                }
-                Err(failure) => Err(failure),
-            }
-        });
+    pub(super) fn begin(&mut self, now: Time) {
+        self.busy_since = Some(now);
     }
 
-    /// Takes the result of that job, and sends the outcomes to the proposers.
-    pub(super) fn applied(
+    /// Ends a job that has installed a snapshot, or frozen the state.
+    pub(super) fn end(&mut self) {
+        self.busy_since = None;
+    }
+
+    /// Ends a job that has applied the entries up to `last`. If it is not complete, schedules its retry instead.
+    pub(super) fn end_apply(
         &mut self,
-        context: &mut DriverContext,
+        core: &mut Core,
+        local: &LocalMember,
+        now: Time,
         last: LogId,
-        outcomes: Vec<(u64, CallOutcome)>,
         is_complete: bool,
     ) {
         debug_assert!(self.busy_since.is_some(), "R7: only a job applies entries");
         if is_complete {
             if let Some(since) = self.busy_since.take() {
-                context.inner.local.state().applies.record(context.now.since(since));
+                local.state().applies.record(now.since(since));
             }
-            self.core.applied_to(last);
+            core.applied_to(last);
         } else {
-            let at = context.now + self.core.options().heartbeat_interval;
-            self.apply_retry = Some(Box::new(ApplyRetry { at, last }));
-        }
-
-        if !outcomes.is_empty() {
-            self.compact_if_short_of_space(context);
-            self.request_first_marker();
-        }
-        self.leading.proposers.complete(context, outcomes);
-    }
-
-    /// Commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
-    fn compact_if_short_of_space(&mut self, context: &DriverContext) {
-        let is_on_disk = self.machine.on_disk().is_some();
-        let is_over_quota = !is_on_disk && self.quota_bytes() > context.setup.limits.group_bytes;
-        let occupies_disk = is_on_disk || self.snapshot_file_bytes > 0;
-        if is_over_quota || occupies_disk && !context.setup.log.has_space() {
-            self.compact(&context.setup);
+            let at = now + core.options().heartbeat_interval;
+            self.retry = Some(Box::new(ApplyRetry { at, last }));
         }
     }
 
-    pub(crate) fn has_applied(&self, index: u64) -> bool {
-        index < self.applied_end()
+    pub(super) fn retry_at(&self) -> Option<Time> {
+        self.retry.as_ref().map(|retry| retry.at)
     }
 
-    /// Drops the stored responses that no caller has asked for since several calls of this. See [`ReplicaState::expire_responses`].
-    pub(crate) fn expire_responses(&self) {
-        self.machine.expire_responses();
+    /// The last entry to apply, if a retry is due.
+    pub(super) fn take_retry(&mut self, now: Time) -> Option<LogId> {
+        self.retry.take_if(|retry| retry.at <= now).map(|retry| retry.last)
     }
+}
+
+/// Starts the job that applies the entries up to `last`. The `plan` names the entries to skip.
+pub(super) fn start_apply(
+    machine: &Arc<ReplicaState>,
+    context: &mut DriverContext,
+    group: GroupId,
+    key: Key,
+    plan: Option<Arc<GroupPlan>>,
+    last: LogId,
+) {
+    let log = context.setup.log.clone();
+    let machine = machine.clone();
+
+    context.run(key, move || {
+        let mut outcomes = Vec::new();
+        let is_ahead =
+            |plan: &Arc<GroupPlan>| plan.skipped.iter().any(|index| *index > machine.applied_index());
+        let blanked = blank(&log, key, plan.filter(is_ahead), last.index).map_err(StateError::from);
+        let applied =
+            blanked.and_then(|()| apply_up_to(&log, key, group, &machine, last.index, Some(&mut outcomes)));
+
+        match applied {
+            Ok(()) => Ok(JobResult::Applied { last, outcomes, is_complete: true }),
+            Err(error) if error.is_transient() => {
+                tracing::debug!(
+                    cause = error.to_string(),
+                    "cannot read or store the entries to apply; trying again"
+                );
+                Ok(JobResult::Applied { last, outcomes, is_complete: false })
+            }
+            Err(failure) => Err(failure),
+        }
+    });
 }
 
 /// Applies the entries that the state lacks, up to the index `last`. Blocks.

@@ -1,6 +1,7 @@
 //! Serves callers: proposals and ReadIndex requests on the leader, and access to the local state on any replica.
 //!
-//! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client/routing.rs` retries.
+//! A call here is one attempt, and ends with a [`CallOutcome`]. `fleet/client/routing.rs` retries. The callers wait in
+//! [`proposers`](super::proposers) and [`reads`](super::reads).
 
 use std::time::Duration;
 
@@ -8,7 +9,6 @@ use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
 use super::GroupReplica;
-use super::leading::UnconfirmedRead;
 use super::proposers::Admission;
 use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, ProposalId};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
@@ -17,12 +17,6 @@ use crate::state::records::window::wait_max;
 
 /// Maximum entries of a group that are not applied, and maximum reads that wait for its quorum.
 pub(super) const WAITING_MAX: u64 = 8192;
-
-/// A local reader that waits until the entries below `end` are applied.
-pub(super) struct WaitingReader {
-    end: u64,
-    reader: Reader,
-}
 
 impl GroupReplica {
     pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
@@ -36,7 +30,9 @@ impl GroupReplica {
             }
             // Only the core can refuse a seal, so that a group can be removed while it is over its quota or the disks are full.
             LeaderCall::Seal => self.propose(context, EntryKind::Seal, &[], caller, None),
-            LeaderCall::ReadIndex { by_lease } => self.read(context, by_lease, caller),
+            LeaderCall::ReadIndex { by_lease } => {
+                self.reads.read(&mut self.core, &mut context.links, context.now, by_lease, caller)
+            }
         }
     }
 
@@ -52,20 +48,21 @@ impl GroupReplica {
         let refusal = self.refusal(context, frees_space);
         // A caller that has waited for a while tries again. A second entry would add to the load that has delayed the first.
         if !matches!(refusal, Some(CallOutcome::NotLeader(_)))
-            && let Some(earlier) = id.and_then(|id| self.leading.proposers.caller_of(id))
+            && let Some(earlier) = id.and_then(|id| self.proposers.caller_of(id))
         {
             let replaced = std::mem::replace(earlier, caller);
-            return context.complete_call(replaced, CallOutcome::Lost);
+            return replaced.complete(&mut context.links, CallOutcome::Lost);
         }
-        if let Some(refusal) = refusal.or_else(|| self.memory_refusal(context, proposal)) {
-            return context.complete_call(caller, self.unless_retry(refusal, proposal));
+        if let Some(refusal) = refusal.or_else(|| self.space().memory_refusal(context, proposal)) {
+            return caller.complete(&mut context.links, self.unless_retry(refusal, proposal));
         }
 
         let kind = EntryKind::Command { frees_space };
         // Timers pass the windows, because they end leases.
         let Some(id) = id else { return self.propose(context, kind, proposal, caller, None) };
-        match self.leading.proposers.admit(context, id, proposal.len(), within) {
-            None => context.complete_call(caller, CallOutcome::Busy),
+        let options = &context.setup.options;
+        match self.proposers.admit(&mut context.window, options, context.now, id, proposal.len(), within) {
+            None => caller.complete(&mut context.links, CallOutcome::Busy),
             admission => self.propose(context, kind, proposal, caller, admission),
         }
     }
@@ -76,7 +73,7 @@ impl GroupReplica {
             && let Ok(id) = self.core.propose(context.now, 1)
         {
             tracing::info!(group = self.group, keep, "evicting sessions of clients: see `session_bytes`");
-            self.unwritten.push_back(EntryHeader { id, kind: EntryKind::EvictSessions { keep } }.entry(&[]));
+            self.unwritten.push(EntryHeader { id, kind: EntryKind::EvictSessions { keep } }.entry(&[]));
         }
     }
 
@@ -108,7 +105,7 @@ impl GroupReplica {
 
         let log = &context.setup.log;
         let max = context.setup.limits.group_bytes;
-        let bytes = self.quota_bytes();
+        let bytes = self.snapshots.quota_bytes(&self.machine);
         let in_log = log.bytes_of(self.key());
         // Only a snapshot measures a state in memory. Close to the quota, wait for a sixteenth of it in the log, or each command would
         // cause one.
@@ -125,7 +122,8 @@ impl GroupReplica {
         } else if bytes > max {
             Some(CallOutcome::OverQuota { bytes, max })
         } else {
-            (self.quorum_lacks_space(context) || !self.has_space(context)).then_some(CallOutcome::NoSpace)
+            let space = self.space();
+            (space.quorum_lacks_space(context) || !space.has_space(context)).then_some(CallOutcome::NoSpace)
         }
     }
 
@@ -142,69 +140,20 @@ impl GroupReplica {
             Ok(id) => {
                 context.counters.proposals += 1;
                 self.writes.count();
-                self.unwritten.push_back(EntryHeader { id, kind }.entry(proposal));
-                self.leading.proposers.push(id.index, caller, admission);
+                self.unwritten.push(EntryHeader { id, kind }.entry(proposal));
+                self.proposers.push(id.index, caller, admission);
             }
-            Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
-        }
-    }
-
-    fn read(&mut self, context: &mut DriverContext, by_lease: bool, caller: CallOrigin) {
-        match self.core.read() {
-            Err(refusal) => context.complete_call(caller, outcome_of(&refusal)),
-            Ok(read) if by_lease && self.core.read_leased(context.now, None) => {
-                self.core.pass_commit_on();
-                context.complete_call(caller, CallOutcome::Index(read.log_id.index));
-            }
-            Ok(_) if self.leading.reads.len() as u64 >= WAITING_MAX => {
-                context.complete_call(caller, CallOutcome::Busy)
-            }
-            Ok(read) => {
-                // A reader on a follower waits until that knows of the commit.
-                self.core.pass_commit_on();
-                self.core.heartbeat_now();
-                self.leading.reads.push_back(UnconfirmedRead { read, caller });
-            }
+            Err(refusal) => caller.complete(&mut context.links, outcome_of(&refusal)),
         }
     }
 
     /// Gives the state to a reader once the entries below `end` are applied. A stale read passes 0, and is not linearizable.
     pub(crate) fn add_reader(&mut self, end: u64, reader: Reader) {
-        // Drop the readers that have given up, but only before the vector would grow.
-        if self.readers.len() == self.readers.capacity() {
-            self.readers.retain(|waiting| !waiting.reader.is_closed());
-        }
-        self.readers.push(WaitingReader { end, reader });
-    }
-
-    /// On a leader: completes the ReadIndex requests that a quorum has confirmed, or will not confirm any more.
-    pub(super) fn confirm_reads(&mut self, context: &mut DriverContext) {
-        while let Some(UnconfirmedRead { read, .. }) = self.leading.reads.front() {
-            let outcome = match self.core.read_confirmed(read) {
-                Some(true) => CallOutcome::Index(read.log_id.index),
-                Some(false) if self.core.lease_is_valid(context.now) => break,
-                _ => CallOutcome::NotLeader(None),
-            };
-            if let Some(UnconfirmedRead { caller, .. }) = self.leading.reads.pop_front() {
-                context.complete_call(caller, outcome);
-            }
-        }
-    }
-
-    /// Gives the state to the local readers whose entries are applied.
-    pub(super) fn serve_readers(&mut self) {
-        if self.is_loading() {
-            return;
-        }
-        let applied = next_index(self.core.applied());
-        for waiting in self.readers.extract_if(.., |waiting| waiting.end <= applied) {
-            // The reader may have given up.
-            let _ = waiting.reader.send(Ok(self.machine.clone()));
-        }
+        self.readers.add(end, reader);
     }
 }
 
-fn outcome_of(refusal: &Refusal<LeaderId>) -> CallOutcome {
+pub(super) fn outcome_of(refusal: &Refusal<LeaderId>) -> CallOutcome {
     match refusal {
         Refusal::NotLeader(leader) => CallOutcome::NotLeader(leader.map(|replica_id| replica_id.node)),
         Refusal::Transferring(to) => CallOutcome::NotLeader(Some(to.node)),

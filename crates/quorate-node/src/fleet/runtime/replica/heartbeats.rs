@@ -7,7 +7,7 @@
 //!
 //! A replica that needs no timer is *quiesced*. The core does not know of this: it sees ordinary heartbeats, and leases stay valid.
 //!
-//! The set is never sent or stored as a whole. It is a mark at the leader ([`Follower`]) and one at the follower ([`Coalesced`]). Changes
+//! The set is never sent or stored as a whole. It is a mark at the leader ([`LeaderEnd`]) and one at the follower ([`FollowerEnd`]). Changes
 //! travel on the control stream, in order with the coalesced heartbeats, so both ends agree on what an acknowledgement covers.
 //!
 //! # Safety
@@ -49,248 +49,152 @@
 use quorate_core::Time;
 use quorate_core::log::next_index;
 use quorate_core::message::{Append, AppendReply, EntryIds, Ticket};
-use quorate_core::quorum::Quorum;
 
-use super::GroupReplica;
-use super::snapshot_sending::SnapshotTransfer;
-use crate::api::member::NodeId;
+use super::Core;
 use crate::fleet::model::entry::{Key, LeaderId, LogId, ReplicaId, Vote};
 use crate::fleet::model::wire::LinkResponse;
-use crate::fleet::runtime::context::DriverContext;
 use crate::fleet::runtime::links::{Links, StreamId};
 
-/// Another member, as its leader sees it.
-pub(super) struct Follower {
-    pub(super) replica_id: ReplicaId,
+/// The leader's record of whether one follower is in a coalesced set.
+#[derive(Default)]
+pub(super) struct LeaderEnd {
     /// The request number of the first heartbeat that may have added the follower to the coalesced set.
-    pub(super) offered: Option<u64>,
+    offered: Option<u64>,
     /// The heartbeat that the coalesced ones repeat, with the send time of the last one that was acknowledged.
     coalesced: Option<Ticket>,
-    /// Its link has ended since the last step.
-    has_lost_link: bool,
-    /// The peer has refused entries or a snapshot. It gets none until the first heartbeat after this time.
-    pub(super) paused_until: Option<Time>,
-    /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
-    pub(super) lacks_space: bool,
-    pub(super) refusals: u32,
-    /// When it has last declined a leadership transfer.
-    pub(super) declined: Option<Time>,
-    pub(super) snapshot_transfer: Option<Box<SnapshotTransfer>>,
+}
+
+impl LeaderEnd {
+    pub(super) fn is_coalesced(&self) -> bool {
+        self.coalesced.is_some()
+    }
+
+    /// The follower may join the coalesced set on any heartbeat. Keeps the request number of the first one.
+    pub(super) fn note_sent(&mut self, number: Option<u64>) {
+        self.offered = self.offered.or(number);
+    }
+
+    /// Records that the heartbeat with this request number has added the follower to the coalesced set.
+    ///
+    /// The response may be outdated: the leader sends a heartbeat, then stops coalescing, and then receives the response. The follower has
+    /// joined the set and left it again, so to count it would break rule 3. `offered` excludes the heartbeats from before the stop.
+    pub(super) fn note_coalesced(&mut self, number: u64, ticket: Ticket) {
+        if self.offered.is_some_and(|first| first <= number) {
+            self.coalesced = Some(ticket);
+        }
+    }
+
+    /// Passes the newest acknowledgement of the follower's node to the core. Rules 3 and 4.
+    pub(super) fn replay_acknowledgement(
+        &mut self,
+        core: &mut Core,
+        links: &mut Links,
+        now: Time,
+        follower: ReplicaId,
+    ) {
+        if let Some(ticket) = &mut self.coalesced
+            && let Some(link) = links.to(follower.node)
+            && link.acked > ticket.sent()
+        {
+            *ticket = ticket.repeated_at(link.acked);
+            core.heartbeat_answer(now, &follower, ticket, Some(&AppendReply::Success(None)));
+        }
+    }
+
+    /// Removes the follower of the leader `key` from the coalesced set. Rule 5.
+    pub(super) fn stop_coalescing(&mut self, links: &mut Links, key: Key, follower: ReplicaId) {
+        self.coalesced = None;
+        if self.offered.take().is_some() {
+            links.stop_coalescing(follower, key);
+        }
+    }
+
+    /// The follower has left the coalesced set.
+    pub(super) fn note_left(&mut self) {
+        self.coalesced = None;
+    }
+
+    pub(super) fn check(&self) {
+        assert!(!self.is_coalesced() || self.offered.is_some(), "R3: a heartbeat begins coalescing");
+    }
+}
+
+/// A follower's record of whether it is in the coalesced set of a stream from its leader.
+#[derive(Default)]
+pub(super) struct FollowerEnd {
+    pub(super) coalesced: Option<Coalesced>,
 }
 
 /// A follower's membership in the coalesced set of a stream, for the leader with this vote.
 pub(super) struct Coalesced {
     stream: StreamId,
-    pub(super) vote: Vote,
+    vote: Vote,
     /// The arrival time of the last heartbeat that was passed to the core.
     heard: Time,
     /// Set when the stream has ended: the arrival time of its last coalesced heartbeat.
     final_heartbeat: Option<Time>,
 }
 
-impl Follower {
-    fn new(replica_id: ReplicaId) -> Self {
-        Self {
-            replica_id,
-            offered: None,
-            coalesced: None,
-            has_lost_link: false,
-            paused_until: None,
-            lacks_space: false,
-            refusals: 0,
-            declined: None,
-            snapshot_transfer: None,
-        }
-    }
-
+impl FollowerEnd {
     pub(super) fn is_coalesced(&self) -> bool {
         self.coalesced.is_some()
     }
 
-    /// Removes this follower of the leader `key` from the coalesced set.
-    pub(super) fn stop_coalescing(&mut self, context: &mut DriverContext, key: Key) {
-        self.coalesced = None;
-        if self.offered.take().is_some() {
-            context.links.stop_coalescing(self.replica_id, key);
-        }
-    }
-}
-
-impl GroupReplica {
-    /// Passes the newest coalesced heartbeat to the core, or on a leader the newest acknowledgements. Rules 1, 3, 4 and 6.
-    pub(super) fn process_coalesced_heartbeats(&mut self, context: &mut DriverContext) {
-        self.replay_heartbeat(context);
-        self.replay_acknowledgements(context);
-    }
-
+    /// Passes the newest coalesced heartbeat to the core. Rules 1 and 6.
+    ///
     /// A follower handles the end of its stream only after the last heartbeat on it, because the leader may count that
     /// one for its lease.
-    fn replay_heartbeat(&mut self, context: &DriverContext) {
-        if let Some(coalesced) = &mut self.following.coalesced
-            && let Some(heard) = coalesced.final_heartbeat.or_else(|| context.links.heard(coalesced.stream))
+    pub(super) fn replay_heartbeat(&mut self, core: &mut Core, links: &Links) {
+        if let Some(coalesced) = &mut self.coalesced
+            && let Some(heard) = coalesced.final_heartbeat.or_else(|| links.heard(coalesced.stream))
             && heard > coalesced.heard
         {
             coalesced.heard = heard;
-            self.core.append(heard, &heartbeat(coalesced.vote, None, None));
+            core.append(heard, &heartbeat(coalesced.vote, None, None));
         }
-        self.following.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
+        self.coalesced.take_if(|coalesced| coalesced.final_heartbeat.is_some());
     }
-
-    fn replay_acknowledgements(&mut self, context: &mut DriverContext) {
-        for peer in &mut self.leading.peers {
-            if std::mem::take(&mut peer.has_lost_link) {
-                self.core.stream_lost(&peer.replica_id, self.core.peer_ready(&peer.replica_id).session);
-                self.core.heartbeats_lost(&peer.replica_id, true);
-            }
-            if let Some(ticket) = &mut peer.coalesced
-                && let Some(link) = context.links.to(peer.replica_id.node)
-                && link.acked > ticket.sent()
-            {
-                *ticket = ticket.repeated_at(link.acked);
-                self.core.heartbeat_answer(
-                    context.now,
-                    &peer.replica_id,
-                    ticket,
-                    Some(&AppendReply::Success(None)),
-                );
-            }
-        }
-    }
-
-    /// Leaves the coalesced sets in which this replica must not stay (rules 2 and 5), and updates `peers` to the membership.
-    pub(super) fn update_coalescing(&mut self, context: &mut DriverContext) {
-        if self.following.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *self.core.vote()) {
-            self.leave_coalesced_set(context);
-        }
-
-        let key = self.key();
-        let sends_heartbeats = self.sends_heartbeats();
-        let Some(leader) = self.core.leading() else { return };
-        self.leading.peers.retain_mut(|peer| {
-            let is_member = leader.peers().any(|(replica_id, _)| *replica_id == peer.replica_id);
-            if !is_member || !sends_heartbeats {
-                peer.stop_coalescing(context, key);
-            }
-            is_member
-        });
-
-        for (&replica_id, _) in leader.peers() {
-            if self.leading.peer(replica_id).is_none() {
-                self.leading.peers.push(Follower::new(replica_id));
-            }
-        }
-    }
-
-    fn sends_heartbeats(&self) -> bool {
-        self.core.leading().is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
-    }
-
-    /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
-    pub(super) fn is_quiesced(&self, context: &mut DriverContext) -> bool {
-        if self.core.leading().is_none() {
-            return self.following.coalesced.is_some();
-        }
-
-        let members = &self.core.effective_membership().membership;
-        // A link that comes up gives all its groups a turn.
-        let mut needs_no_heartbeat =
-            |peer: &Follower| peer.is_coalesced() || context.links.to(peer.replica_id.node).is_none();
-        self.leading.peers.iter().all(|peer| peer.paused_until.is_none() && needs_no_heartbeat(peer))
-            && members.is_quorum(Quorum::Write, |replica_id| {
-                replica_id == self.core.id() || self.leading.is_coalesced(*replica_id)
-            })
-            && self.sends_heartbeats()
-            && !self.preferred().is_some_and(|replica_id| self.leading.is_coalesced(replica_id))
-            && !self.has_plan_work()
-            && !self.is_steering()
-            && !self.core.has_commit_to_pass_on()
-            && self.leading.reads.is_empty()
-    }
-
-    // --- The leader's end.
-
-    /// Records that the heartbeat with this request number has added a follower to the coalesced set.
-    ///
-    /// The response may be outdated: the leader sends a heartbeat, then stops coalescing, and then receives the response. The follower has
-    /// joined the set and left it again, so to count it would break rule 3. `offered` excludes the heartbeats from before the stop.
-    pub(super) fn note_coalesced(&mut self, replica_id: ReplicaId, number: u64, ticket: Ticket) {
-        if let Some(peer) =
-            self.leading.peer(replica_id).filter(|peer| peer.offered.is_some_and(|first| first <= number))
-        {
-            peer.coalesced = Some(ticket);
-        }
-    }
-
-    /// The follower with this key on the node `host` has left the coalesced set.
-    pub(crate) fn follower_stopped_coalescing(&mut self, links: &Links, host: NodeId, key: Key) {
-        let is_it = |peer: &&mut Follower| {
-            peer.replica_id.since == key && links.hosting_node(peer.replica_id.node) == host
-        };
-        if let Some(peer) = self.leading.peers.iter_mut().find(is_it) {
-            peer.coalesced = None;
-        }
-    }
-
-    /// The link to a node ends, and with it the coalesced set and all requests in flight. Rule 6. Returns whether that concerns this
-    /// replica; its next step then notifies the core.
-    pub(crate) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
-        self.stop_awaiting(|voter| links.hosting_node(voter.node) == node);
-        for peer in
-            self.leading.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node)
-        {
-            peer.offered = None;
-            peer.coalesced = None;
-            peer.has_lost_link = true;
-        }
-        self.may_send_to(links, node)
-    }
-
-    /// Whether this replica may have requests for a node.
-    pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
-        let members = &self.core.effective_membership().membership;
-        let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
-        self.following.coalesced.is_none()
-            && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
-    }
-
-    // --- The follower's end.
 
     /// Joins the coalesced set of the stream on which a heartbeat of the current leader has just arrived.
-    pub(super) fn join_coalesced_set(&mut self, context: &mut DriverContext, stream: StreamId) {
-        let vote = *self.core.vote();
+    pub(super) fn join(&mut self, core: &Core, links: &mut Links, now: Time, stream: StreamId) {
+        let vote = *core.vote();
         if self
-            .following
             .coalesced
             .as_ref()
             .is_some_and(|coalesced| (coalesced.stream, coalesced.vote) != (stream, vote))
         {
-            self.leave_coalesced_set(context);
+            self.leave(links, core.id().since);
         }
-        self.following.coalesced =
-            Some(Coalesced { stream, vote, heard: context.now, final_heartbeat: None });
-        self.end_campaign();
+        self.coalesced = Some(Coalesced { stream, vote, heard: now, final_heartbeat: None });
     }
 
-    pub(super) fn leave_coalesced_set(&mut self, context: &mut DriverContext) {
-        if let Some(Coalesced { stream, vote, .. }) = self.following.coalesced.take() {
-            context.links.respond(
+    /// Rule 2.
+    pub(super) fn leave_if_vote_changed(&mut self, core: &Core, links: &mut Links) {
+        if self.coalesced.as_ref().is_some_and(|coalesced| coalesced.vote != *core.vote()) {
+            self.leave(links, core.id().since);
+        }
+    }
+
+    pub(super) fn leave(&mut self, links: &mut Links, key: Key) {
+        if let Some(Coalesced { stream, vote, .. }) = self.coalesced.take() {
+            links.respond(
                 stream,
-                &LinkResponse::StopCoalescing { to: vote.leader_id.node_id.since, from: self.key() },
+                &LinkResponse::StopCoalescing { to: vote.leader_id.node_id.since, from: key },
             );
         }
     }
 
     /// The leader with this key has removed the group from the coalesced set of a stream.
-    pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
-        self.following.coalesced.take_if(|coalesced| {
+    pub(super) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
+        self.coalesced.take_if(|coalesced| {
             (coalesced.stream, coalesced.vote.leader_id.node_id.since) == (stream, leader)
         });
     }
 
     /// A stream ends, whose last coalesced heartbeat arrived at `heard`. Returns whether this follower is in its coalesced set; its next
     /// step then leaves the set.
-    pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
-        match &mut self.following.coalesced {
+    pub(super) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
+        match &mut self.coalesced {
             Some(coalesced) if coalesced.stream == stream => {
                 coalesced.final_heartbeat = Some(heard);
                 true
@@ -298,6 +202,17 @@ impl GroupReplica {
             _ => false,
         }
     }
+
+    pub(super) fn check(&self, core: &Core) {
+        if let Some(coalesced) = &self.coalesced {
+            assert!(coalesced.vote == *core.vote(), "R5: coalesced only for the current vote");
+        }
+    }
+}
+
+/// Whether the core leads and sends heartbeats. Otherwise rule 5 applies.
+pub(super) fn sends_heartbeats(core: &Core) -> bool {
+    core.leading().is_some_and(|leader| !leader.is_quiet() && leader.transferring_to().is_none())
 }
 
 /// A heartbeat as the core takes it: an append without entries.

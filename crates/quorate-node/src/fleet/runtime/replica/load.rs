@@ -11,14 +11,22 @@ use quorate_core::Time;
 use quorate_core::log::next_index;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::GroupReplica;
+use super::Core;
 use super::apply::apply_up_to;
+use crate::fleet::model::types::GroupId;
 use crate::fleet::runtime::context::{DriverContext, JobResult};
+use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::StateError;
 use crate::state::checks::audit::Audited as _;
 
-/// A load that has not finished.
+/// The load of a replica's state. The default is a state that needs none.
+#[derive(Default)]
 pub(super) struct Loading {
+    pending: Option<Box<PendingLoad>>,
+}
+
+/// A load that has not finished.
+struct PendingLoad {
     /// The earliest time for the next attempt. `None` during an attempt.
     not_before: Option<Time>,
     /// Whether the snapshot is still to be read.
@@ -28,43 +36,47 @@ pub(super) struct Loading {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl GroupReplica {
+impl Loading {
     /// Schedules the load of a replica that was just opened. `progress` gets a message when it succeeds, and is dropped when it ends.
-    pub(super) fn schedule_load(&mut self, progress: &mpsc::Sender<()>) {
-        let needs_snapshot =
-            Arc::new(AtomicBool::new(self.core.snapshot() > self.machine.header().applied.as_ref()));
-        let loading = Loading {
+    pub(super) fn schedule(core: &Core, machine: &ReplicaState, progress: &mpsc::Sender<()>) -> Self {
+        let needs_snapshot = Arc::new(AtomicBool::new(core.snapshot() > machine.header().applied.as_ref()));
+        let loading = PendingLoad {
             not_before: Some(Time::ZERO),
             needs_snapshot,
             progress: progress.clone(),
             permit: None,
         };
-        self.loading = self.core.applied().map(|_| Box::new(loading));
+        Self { pending: core.applied().map(|_| Box::new(loading)) }
     }
 
-    pub(crate) fn is_loading(&self) -> bool {
-        self.loading.is_some()
+    pub(super) fn is_pending(&self) -> bool {
+        self.pending.is_some()
     }
 
     /// The index after the last entry that the state or its snapshot contains. During a load, the core is ahead of both.
-    pub(super) fn applied_end(&self) -> u64 {
-        match self.loading {
-            Some(_) => next_index(self.core.snapshot()).max(self.machine.audit().range().end),
-            None => next_index(self.core.applied()),
+    pub(super) fn applied_end(&self, core: &Core, machine: &ReplicaState) -> u64 {
+        match self.pending {
+            Some(_) => next_index(core.snapshot()).max(machine.audit().range().end),
+            None => next_index(core.applied()),
         }
     }
 
     /// When a load that a transient error has interrupted is continued.
-    pub(super) fn load_retry_at(&self, now: Time) -> Option<Time> {
-        self.loading.as_ref()?.not_before.filter(|at| *at > now)
+    pub(super) fn retry_at(&self, now: Time) -> Option<Time> {
+        self.pending.as_ref()?.not_before.filter(|at| *at > now)
     }
 
     /// Starts the job, if it is due and it is this replica's turn.
-    pub(super) fn load(&mut self, context: &mut DriverContext) {
-        let key = self.key();
-        let group = self.group;
-        let Some(loading) = &mut self.loading else { return };
-        let Some(&last) = self.core.applied() else { return };
+    pub(super) fn start(
+        &mut self,
+        core: &Core,
+        machine: &Arc<ReplicaState>,
+        context: &mut DriverContext,
+        group: GroupId,
+    ) {
+        let key = core.id().since;
+        let Some(loading) = &mut self.pending else { return };
+        let Some(&last) = core.applied() else { return };
         if loading.not_before.is_none_or(|at| context.now < at) {
             return;
         }
@@ -72,7 +84,7 @@ impl GroupReplica {
         loading.not_before = None;
         loading.permit = Some(permit);
 
-        let machine = self.machine.clone();
+        let machine = machine.clone();
         let needs_snapshot = loading.needs_snapshot.clone();
         let log = context.setup.log.clone();
         let snapshots = context.setup.snapshots.clone();
@@ -91,26 +103,30 @@ impl GroupReplica {
         context.run(key, move || Ok(JobResult::Loaded(load())));
     }
 
-    pub(super) fn loaded(&mut self, now: Time, result: Result<(), StateError>) {
-        debug_assert!(self.is_loading(), "R7: a state is loaded once");
-        let Some(loading) = &mut self.loading else { return };
+    /// Takes the result of the job. Returns whether the state is loaded now. An error stops the replica.
+    pub(super) fn finish(
+        &mut self,
+        core: &Core,
+        now: Time,
+        group: GroupId,
+        result: Result<(), StateError>,
+    ) -> Result<bool, StateError> {
+        debug_assert!(self.is_pending(), "R7: a state is loaded once");
+        let Some(loading) = &mut self.pending else { return Ok(false) };
         loading.permit = None;
         match result {
             Ok(()) => {
                 // An error means that a message waits already, or that the start has returned.
                 let _ = loading.progress.try_send(());
-                self.loading = None;
-                self.request_first_marker();
+                self.pending = None;
+                Ok(true)
             }
             Err(error) if error.is_transient() => {
-                tracing::debug!(
-                    group = self.group,
-                    cause = error.to_string(),
-                    "cannot load a state; trying again"
-                );
-                loading.not_before = Some(now + self.core.options().election_timeout_min);
+                tracing::debug!(group, cause = error.to_string(), "cannot load a state; trying again");
+                loading.not_before = Some(now + core.options().election_timeout_min);
+                Ok(false)
             }
-            Err(failure) => self.fail(failure),
+            Err(failure) => Err(failure),
         }
     }
 }

@@ -1,62 +1,59 @@
-//! Translates between the core and the [wire](crate::fleet::model::wire): votes, leadership transfers, heartbeats and appends, in both directions.
-//!
-//! A response that depends on a write waits until that write is durable. Snapshots are in `snapshot_sending.rs` and
-//! `snapshot_receiving.rs`.
-
-use std::time::Duration;
+//! Translates between the core and the [wire](crate::fleet::model::wire), in both directions: votes, leadership transfers, heartbeats,
+//! appends and snapshots. It passes each message, and the end of each link, to the parts that it concerns.
 
 use bytes::Bytes;
 use quorate_core::log::next_index;
-use quorate_core::message::{
-    Append, AppendReply, EntryIds, Reply, Ticket, Transfer, VoteReply, VoteRequest, WriteSeq,
-};
-use quorate_core::work::{self, SendAppend};
+use quorate_core::message::{Append, AppendReply, EntryIds, Reply, Transfer, VoteReply, VoteRequest};
+use quorate_core::work::SendAppend;
+use quorate_core::{Install, Time};
 
 use super::GroupReplica;
+use super::elections::send_election_request;
 use super::heartbeats::heartbeat;
 use super::moves::FollowedPlan;
-use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, LogId, Placed, ReplicaId, Vote};
+use super::snapshot_receiving::ReceivedSnapshot;
+use super::snapshot_sending::{Withholding, contains_mismatch, open_snapshot};
+use crate::api::member::NodeId;
+use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, LogId, Placed, ReplicaId, Vote};
 use crate::fleet::model::wire::{PASS_ON, ReplicaRequest, ReplicaResponse};
 use crate::fleet::runtime::context::{APPEND_BYTES_MAX, CallOrigin, DriverContext, JobResult};
-use crate::fleet::runtime::links::{PendingRequest, ResponseTarget, SentRequest};
-use crate::state::application::error::StateError;
-
-/// Responses that may wait for the disk before further ones are replaced by refusals, although the core has handled their requests.
-/// Appends are exempt: the leader limits how many it has in flight.
-const RESPONSES_WAITING_MAX: usize = 64;
-
-/// A response that is sent once the write `after` is durable.
-pub(super) struct WaitingResponse {
-    after: WriteSeq,
-    pub(super) requester: ResponseTarget,
-    response: ReplicaResponse,
-}
+use crate::fleet::runtime::links::{Links, PendingRequest, ResponseTarget, SentRequest, StreamId};
+use crate::fleet::runtime::scheduling::DropOnWorker;
+use crate::fleet::runtime::snapshot_files::IncomingFile;
+use crate::fleet::store::replica_state::SnapshotPosition;
+use crate::state::checks::audit::Audited as _;
 
 impl GroupReplica {
     // --- Sending.
 
     /// Sends the requests that are ready, with at most one append for each peer.
     pub(super) fn send_requests(&mut self, context: &mut DriverContext) {
-        self.campaign(context);
+        let now = context.now;
+        let is_coalesced = self.following.is_coalesced();
+        self.elections.campaign(
+            &mut self.core,
+            &mut context.links,
+            &mut context.campaigning,
+            now,
+            is_coalesced,
+        );
 
-        for at in 0..self.leading.peers.len() {
-            let Some(follower) = self.leading.peers.get(at) else { break };
-            let peer = follower.replica_id;
-            let is_paused = follower.paused_until.is_some();
+        for at in 0..self.leading.peer_count() {
+            let Some((peer, is_paused)) = self.leading.peer_at(at) else { break };
             if context.links.to(peer.node).is_none() {
                 continue;
             }
 
             let ready = self.core.peer_ready(&peer);
-            if let Some(peer) = self.leading.peers.get_mut(at) {
-                peer.snapshot_transfer.take_if(|transfer| transfer.session != ready.session);
-            }
+            self.leading.end_outdated_transfer(peer, ready.session);
 
             if ready.ask {
-                self.send_election_request(context, peer);
+                send_election_request(&mut self.core, &mut context.links, peer);
             }
             if ready.heartbeat {
-                self.send_heartbeat(context, peer);
+                let DriverContext { links, counters, .. } = context;
+                let has_reads = !self.reads.is_empty();
+                self.leading.send_heartbeat(&mut self.core, links, counters, now, peer, has_reads);
             }
             if ready.append && !is_paused {
                 self.send_append(context, peer);
@@ -64,72 +61,6 @@ impl GroupReplica {
             if !is_paused && self.core.peer_ready(&peer).snapshot {
                 self.send_snapshot(context, peer);
             }
-        }
-    }
-
-    pub(super) fn send_request(
-        &self,
-        context: &mut DriverContext,
-        peer: ReplicaId,
-        request: ReplicaRequest,
-        sent: SentRequest,
-    ) -> Option<u64> {
-        context.links.send_request(peer, request, PendingRequest::Raft { key: self.key(), peer, sent })
-    }
-
-    pub(super) fn send_election_request(&mut self, context: &mut DriverContext, peer: ReplicaId) {
-        let (request, is_pre_vote) = match self.core.next_ask(&peer) {
-            None => return,
-            Some(work::Ask::PreVote(request)) => (request, true),
-            Some(work::Ask::Vote(request)) => (request, false),
-            Some(work::Ask::Transfer(Transfer { from, to, last })) => {
-                self.send_request(
-                    context,
-                    peer,
-                    ReplicaRequest::Transfer { from, to, last },
-                    SentRequest::Transfer,
-                );
-                return;
-            }
-        };
-
-        let VoteRequest { vote, last, transfer: is_transfer } = request;
-        self.send_request(
-            context,
-            peer,
-            ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer },
-            SentRequest::Vote { vote, is_pre_vote },
-        );
-    }
-
-    fn send_heartbeat(&mut self, context: &mut DriverContext, replica_id: ReplicaId) {
-        // A coalesced heartbeat confirms no read (rule 4 in `heartbeats.rs`), so a waiting read needs an ordinary one.
-        let is_coalesced = self.leading.reads.is_empty() && self.leading.is_coalesced(replica_id);
-        let key = self.key();
-        if !is_coalesced
-            && !context.links.to(replica_id.node).is_some_and(|link| link.heartbeats.has_capacity_for(key))
-        {
-            return;
-        }
-
-        let Some(heartbeat) = self.core.next_heartbeat(context.now, &replica_id) else { return };
-        if is_coalesced {
-            // The coalesced heartbeat replaces this one. Tell the core that none is in flight, or it would wait for a response.
-            self.core.heartbeats_lost(&replica_id, false);
-            return;
-        }
-
-        context.counters.heartbeats += 1;
-        let request = ReplicaRequest::Heartbeat {
-            vote: heartbeat.vote,
-            prev: heartbeat.prev,
-            commit: heartbeat.commit,
-        };
-        let number =
-            self.send_request(context, replica_id, request, SentRequest::Heartbeat(heartbeat.ticket));
-        if let Some(peer) = self.leading.peer(replica_id) {
-            // The follower may join the coalesced set on any heartbeat. Keep the request number of the first one.
-            peer.offered = peer.offered.or(number);
         }
     }
 
@@ -172,26 +103,6 @@ impl GroupReplica {
         });
     }
 
-    /// Handles entries from the index `first` on, or with `None` a snapshot, that could not be read for a peer.
-    pub(super) fn read_failed(
-        &mut self,
-        context: &DriverContext,
-        peer: ReplicaId,
-        ticket: Ticket,
-        first: Option<u64>,
-        failure: StateError,
-    ) {
-        self.pause(context, peer, &ticket, &ReplicaResponse::Refused);
-        let cause = failure.to_string();
-        if failure.is_transient() {
-            tracing::debug!(group = self.group, cause, "cannot read for a peer; trying again");
-        } else if failure.is_damage() {
-            self.repair(first, cause);
-        } else {
-            self.fail(failure);
-        }
-    }
-
     pub(super) fn send_entries(
         &mut self,
         context: &mut DriverContext,
@@ -203,13 +114,13 @@ impl GroupReplica {
         // A follower without space uses its reserve only for entries that it takes to be uncommitted. If the group cannot commit without
         // such a follower, that follower needs the committed entries too. So send a commit index that covers none of these entries.
         // The follower's side is `has_space_for` in `space.rs`.
-        let commit = if self.is_blocked_by_space(context) { commit.min(prev) } else { commit };
+        let commit = if self.space().is_blocked_by_space(context) { commit.min(prev) } else { commit };
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
             return;
         }
-        self.send_request(
-            context,
+        context.links.send_raft_request(
+            self.key(),
             peer,
             ReplicaRequest::Append { vote, prev, commit, entries },
             SentRequest::Append { ticket, prev, bytes },
@@ -217,6 +128,47 @@ impl GroupReplica {
         if self.core.peer_ready(&peer).append {
             context.ready.push(self.key());
         }
+    }
+
+    fn send_snapshot(&mut self, context: &mut DriverContext, peer: ReplicaId) {
+        // Send only to a peer that acknowledges heartbeats. One that does not respond would hold a permit that other groups need.
+        if !self.leading.is_coalesced(peer) {
+            return;
+        }
+        if self.loading.is_pending() && self.machine.is_on_disk() {
+            return;
+        }
+        // The peer would serve the state that this replica has stopped serving.
+        if !context.serves(self.key()) {
+            return;
+        }
+        if self.withholds_snapshot(context) {
+            let until = context.now + self.core.options().election_timeout_max;
+            self.leading.pause_until(peer, until);
+            // The request of a leadership transfer leaves in the next step.
+            context.ready.push(self.key());
+            return;
+        }
+        open_snapshot(&mut self.core, &self.machine, &self.snapshots, context, peer);
+    }
+
+    /// Whether the snapshot contains a replay mismatch, and another voter may still send a better one. Offers that voter the leadership.
+    ///
+    /// Each voter takes over once. If all differ from their past, they would otherwise pass the leadership around forever, and the replica
+    /// that lags would never catch up.
+    fn withholds_snapshot(&mut self, context: &DriverContext) -> bool {
+        if !contains_mismatch(&self.core, &self.machine, &self.snapshots) {
+            return false;
+        }
+
+        let mut search = Withholding::resume(self.withholding.take(), &self.core, context.now);
+        let term = self.core.vote().leader_id.term;
+        let is_early = search.is_early(&self.core, context.now);
+
+        let target = self.step_down_except(context, search.tried());
+        search.note_offer(term, target);
+        self.withholding = Some(search);
+        is_early || target.is_some()
     }
 
     /// Takes the response to the request with this number.
@@ -230,7 +182,7 @@ impl GroupReplica {
     ) {
         let now = context.now;
         match &sent {
-            SentRequest::Vote { .. } => self.stop_awaiting(|voter| *voter == peer),
+            SentRequest::Vote { .. } => self.elections.stop_awaiting(|voter| *voter == peer),
             // A probe without entries says nothing about the peer's space.
             SentRequest::Append { bytes: 1.., .. } if matches!(response, ReplicaResponse::Matched(_)) => {
                 self.leading.note_stored(peer)
@@ -257,48 +209,23 @@ impl GroupReplica {
             (SentRequest::Vote { .. } | SentRequest::Transfer, _) => {}
             (SentRequest::Heartbeat(ticket), response) => {
                 if response == ReplicaResponse::Coalesced {
-                    self.note_coalesced(peer, number, ticket);
+                    self.leading.note_coalesced(peer, number, ticket);
                 }
                 self.core.heartbeat_answer(now, &peer, &ticket, response.into_append_reply().as_ref());
             }
             (SentRequest::Append { ticket, prev, .. }, response) => {
                 match response.clone().into_append_reply() {
                     Some(reply) => self.core.append_answer(now, &peer, &ticket, prev.as_ref(), &reply),
-                    None => self.pause(context, peer, &ticket, &response),
+                    None => self.leading.pause(&mut self.core, &context.setup, now, peer, &ticket, &response),
                 }
             }
             (SentRequest::Snapshot { ticket, last }, ReplicaResponse::Installed(vote)) => {
                 self.core.snapshot_answer(now, &peer, &ticket, last.as_ref(), &vote);
             }
             (SentRequest::Snapshot { ticket, .. }, refusal) => {
-                self.snapshot_refused(context, peer, &ticket, &refusal)
+                self.leading.snapshot_refused(&mut self.core, &context.setup, now, peer, &ticket, &refusal)
             }
         }
-    }
-
-    /// Gives up the requests in flight to a peer, and sends it no entries or snapshots until the replica's timer fires.
-    ///
-    /// If the peer lacks disk space, the pause doubles with each refusal: space returns slowly, and each attempt may send a whole snapshot.
-    pub(super) fn pause(
-        &mut self,
-        context: &DriverContext,
-        replica_id: ReplicaId,
-        ticket: &Ticket,
-        response: &ReplicaResponse,
-    ) {
-        self.core.peer_lost(&replica_id, ticket);
-        let Some(peer) = self.leading.peer(replica_id).filter(|peer| peer.paused_until.is_none()) else {
-            return;
-        };
-
-        // A zero wait still pauses: `run_timers` clears `paused_until` only when the timer fires.
-        let mut wait = Duration::ZERO;
-        if *response == ReplicaResponse::NO_SPACE {
-            wait = context.setup.backoff(peer.refusals);
-            peer.lacks_space = true;
-            peer.refusals = peer.refusals.saturating_add(1);
-        }
-        peer.paused_until = Some(context.now + wait);
     }
 
     // --- Receiving.
@@ -313,7 +240,7 @@ impl GroupReplica {
         match request {
             // The vote would never become durable. Its candidate would wait for it, and keep other groups from campaigning.
             ReplicaRequest::Vote { .. } if self.is_dispensable_while_hanging(context) => {
-                context.respond(requester, ReplicaResponse::Refused)
+                context.links.respond_to(requester, ReplicaResponse::Refused)
             }
             ReplicaRequest::Vote { vote, last, is_pre_vote, is_transfer } => {
                 let request = VoteRequest { vote, last, transfer: is_transfer };
@@ -321,7 +248,7 @@ impl GroupReplica {
             }
             ReplicaRequest::Transfer { from, to, last } => {
                 let response = self.receive_transfer(context, Transfer { from, to, last });
-                context.respond(requester, response);
+                context.links.respond_to(requester, response);
             }
             ReplicaRequest::Heartbeat { vote, prev, commit } => {
                 self.receive_heartbeat(context, requester, &heartbeat(vote, prev, commit));
@@ -329,13 +256,13 @@ impl GroupReplica {
             ReplicaRequest::Append { vote, prev, commit, entries } => {
                 match self.receive_entries(context, vote, prev, commit, entries) {
                     // Queue it even if it waits for no write: the leader expects the responses to appends in the order of its requests.
-                    Ok(reply) => self.queue_response(reply.after, requester, reply.message.into()),
+                    Ok(reply) => self.responses.queue(reply.after, requester, reply.message.into()),
                     // A refusal may overtake them: it acknowledges nothing, and the leader then gives up all appends in flight.
-                    Err(refusal) => context.respond(requester, refusal),
+                    Err(refusal) => context.links.respond_to(requester, refusal),
                 }
             }
             // Supported releases send snapshots as streams. The variant only keeps its number on the wire.
-            ReplicaRequest::Snapshot { .. } => context.respond(requester, ReplicaResponse::Refused),
+            ReplicaRequest::Snapshot { .. } => context.links.respond_to(requester, ReplicaResponse::Refused),
             ReplicaRequest::Call(_) if requester.number & PASS_ON != 0 && !self.leads() => {
                 self.pass_on(context, requester, request)
             }
@@ -362,7 +289,21 @@ impl GroupReplica {
 
         let VoteReply { vote, granted, last } = reply.message;
         let response = ReplicaResponse::Vote { vote, is_granted: granted, last };
-        self.respond_after(context, reply.after, requester, response);
+        self.responses.respond_after(&self.core, &mut context.links, reply.after, requester, response);
+    }
+
+    /// Returns the response. Only the target of a transfer can refuse it.
+    fn receive_transfer(&mut self, context: &DriverContext, transfer: Transfer<LeaderId>) -> ReplicaResponse {
+        let is_target = transfer.to == self.replica_id();
+        if is_target && self.declines_transfer(context) {
+            return ReplicaResponse::Refused;
+        }
+
+        self.core.transfer_request(&transfer);
+        if is_target {
+            self.takeover.accept(&self.core, context.now, transfer);
+        }
+        ReplicaResponse::Received
     }
 
     fn receive_heartbeat(
@@ -373,10 +314,12 @@ impl GroupReplica {
     ) {
         let reply = self.core.append(context.now, heartbeat).reply;
         if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq() {
-            self.join_coalesced_set(context, requester.stream);
-            context.respond(requester, ReplicaResponse::Coalesced);
+            self.following.join(&self.core, &mut context.links, context.now, requester.stream);
+            self.elections.end_campaign();
+            context.links.respond_to(requester, ReplicaResponse::Coalesced);
         } else {
-            self.respond_after(context, reply.after, requester, reply.message.into());
+            let response = reply.message.into();
+            self.responses.respond_after(&self.core, &mut context.links, reply.after, requester, response);
         }
     }
 
@@ -385,36 +328,7 @@ impl GroupReplica {
         let leader = self.core.leader();
         let pending = PendingRequest::PassedOn(requester);
         if leader.and_then(|leader| context.links.send_request(*leader, call, pending)).is_none() {
-            context.respond(requester, ReplicaResponse::Refused);
-        }
-    }
-
-    /// Responds once a write is durable. [`Self::turn`] sends the queued responses.
-    pub(super) fn respond_after(
-        &mut self,
-        context: &mut DriverContext,
-        after: WriteSeq,
-        requester: ResponseTarget,
-        response: ReplicaResponse,
-    ) {
-        if after <= self.core.flushed_seq() {
-            context.respond(requester, response);
-        } else if self.responses.len() < RESPONSES_WAITING_MAX {
-            self.queue_response(after, requester, response);
-        } else {
-            context.respond(requester, ReplicaResponse::Refused);
-        }
-    }
-
-    fn queue_response(&mut self, after: WriteSeq, requester: ResponseTarget, response: ReplicaResponse) {
-        self.responses.push_back(WaitingResponse { after, requester, response });
-    }
-
-    pub(super) fn send_durable_responses(&mut self, context: &mut DriverContext) {
-        while self.responses.front().is_some_and(|waiting| waiting.after <= self.core.flushed_seq())
-            && let Some(waiting) = self.responses.pop_front()
-        {
-            context.respond(waiting.requester, waiting.response);
+            context.links.respond_to(requester, ReplicaResponse::Refused);
         }
     }
 
@@ -447,8 +361,13 @@ impl GroupReplica {
         }
 
         let bytes = entries.iter().map(|entry| entry.len() as u64).sum();
-        if needs_space && !self.has_space_for(context, bytes, first..ids.end(), commit.as_ref()) {
-            return Err(ReplicaResponse::NO_SPACE);
+        if needs_space {
+            let has_space = self.space().has_space(context);
+            let log = &context.setup.log;
+            let indexes = first..ids.end();
+            if !self.reserve.has_space_for(&self.core, log, has_space, bytes, indexes, commit.as_ref()) {
+                return Err(ReplicaResponse::NO_SPACE);
+            }
         }
 
         let appended =
@@ -459,9 +378,85 @@ impl GroupReplica {
             let known = usize::try_from(new_from.saturating_sub(first)).unwrap_or(usize::MAX);
             self.unwritten.extend(entries.into_iter().skip(known));
             for plan in followed {
-                self.note_followed(plan.members_at, plan.revision);
+                self.moves.note_followed(&self.core, plan.members_at, plan.revision);
             }
         }
         Ok(appended.reply)
+    }
+
+    /// A load counts too: only its end shows whether the state is disputed, and must be saved before a snapshot replaces it.
+    pub(crate) fn refuses_snapshots(&self) -> bool {
+        self.receiving.sender().is_some() || self.loading.is_pending()
+    }
+
+    /// Offers a complete snapshot to the core.
+    pub(crate) fn offer(
+        &mut self,
+        context: &mut DriverContext,
+        requester: ResponseTarget,
+        vote: Vote,
+        mut file: DropOnWorker<IncomingFile>,
+    ) {
+        let position = file.get_mut().and_then(|file| file.position().ok());
+        let Some(SnapshotPosition { applied: Some(last), members_at, members }) = position else {
+            return context.links.respond_to(requester, ReplicaResponse::Refused);
+        };
+
+        match self.core.install(context.now, &vote, &last, Placed::new(members_at, members.membership())) {
+            Install::Accepted => {
+                self.moves.note_followed(&self.core, members_at, members.plan);
+                let snapshot = ReceivedSnapshot { file, sender: requester };
+                let leader = vote.leader_id.node_id;
+                self.receiving.accept(&self.core, &self.machine, context, self.group, leader, snapshot);
+            }
+            Install::Covered(reply) | Install::HigherVote(reply) => {
+                let response = ReplicaResponse::Installed(reply.message);
+                self.responses.respond_after(
+                    &self.core,
+                    &mut context.links,
+                    reply.after,
+                    requester,
+                    response,
+                );
+            }
+            Install::Busy | Install::Impossible(_) => {
+                context.links.respond_to(requester, ReplicaResponse::Refused)
+            }
+        }
+    }
+
+    pub(crate) fn install_prepared(&mut self, context: &mut DriverContext, is_allowed: bool) {
+        self.receiving.install_prepared(&mut self.core, &mut context.links, is_allowed);
+    }
+
+    // --- Links and coalesced sets.
+
+    /// Whether this replica may have requests for a node.
+    pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
+        let members = &self.core.effective_membership().membership;
+        let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
+        !self.following.is_coalesced()
+            && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
+    }
+
+    /// The link to a node ends, and with it the coalesced set and all requests in flight. Returns whether that concerns this replica; its
+    /// next step then notifies the core.
+    pub(crate) fn lose_link(&mut self, links: &Links, node: NodeId) -> bool {
+        self.elections.stop_awaiting(|voter| links.hosting_node(voter.node) == node);
+        self.leading.lose_link(links, node);
+        self.may_send_to(links, node)
+    }
+
+    /// See [`FollowerEnd::lose_stream`](super::heartbeats::FollowerEnd::lose_stream).
+    pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
+        self.following.lose_stream(stream, heard)
+    }
+
+    pub(crate) fn follower_stopped_coalescing(&mut self, links: &Links, host: NodeId, key: Key) {
+        self.leading.follower_stopped_coalescing(links, host, key);
+    }
+
+    pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
+        self.following.leader_stopped_coalescing(stream, leader);
     }
 }

@@ -13,20 +13,30 @@
 //! first move. Without the rule, A would make D and E voters, and their nodes would delete them as soon as their catalogs catch up.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
-use quorate_core::{Membership, Mode};
+use quorate_core::{Membership, Mode, Time};
 
-use super::GroupReplica;
+use super::writes::Unwritten;
+use super::{Core, is_recent};
 use crate::fleet::model::catalog::{CatalogCommand, CatalogMachine, GroupPlan};
 use crate::fleet::model::entry::{EntryHeader, EntryKind, GroupMembership, LogId, ReplicaId};
+use crate::fleet::model::types::GroupId;
 use crate::fleet::runtime::context::DriverContext;
+use crate::fleet::runtime::links::Links;
 use crate::state::application::command::LogCommand;
 
 /// Maximum entries by which a member may lag to count as ready for its vote.
 const LAG_MAX: u64 = 1000;
+
+/// What a replica remembers for the moves of its group.
+pub(super) struct Moves {
+    /// One for each recent membership. A leader with an older plan must not move the group back.
+    followed: Vec<FollowedPlan>,
+    /// When the leader may next report a completed move or a sealed group to the catalog. It outlasts a leadership.
+    report_at: Time,
+}
 
 /// The revision of the plan that a membership follows.
 pub(super) struct FollowedPlan {
@@ -35,74 +45,29 @@ pub(super) struct FollowedPlan {
     pub(super) revision: u64,
 }
 
-impl GroupReplica {
-    pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
-        self.plan = Some(plan);
+impl Moves {
+    pub(super) fn new(followed: Vec<FollowedPlan>) -> Self {
+        Self { followed, report_at: Time::ZERO }
     }
 
-    pub(super) fn note_followed(&mut self, members_at: Option<LogId>, revision: u64) {
-        let committed = self.core.committed_membership().log_id;
+    pub(super) fn report_at(&self) -> Time {
+        self.report_at
+    }
+
+    pub(super) fn note_followed(&mut self, core: &Core, members_at: Option<LogId>, revision: u64) {
+        let committed = core.committed_membership().log_id;
         self.followed.retain(|followed| followed.members_at >= committed);
         self.followed.push(FollowedPlan { members_at, revision });
     }
 
-    /// Whether a leader has work in [`follow_plan`](Self::follow_plan), now or later.
-    pub(super) fn has_plan_work(&self) -> bool {
-        let is_leaving = !self.core.effective_membership().membership.is_voter(self.core.id());
-        is_leaving || self.machine.is_sealed() || self.plan.as_ref().is_some_and(|plan| plan.is_moving)
-    }
-
-    /// On a leader: takes the next step of a move, or of the removal of the group.
-    pub(super) fn follow_plan(&mut self, context: &mut DriverContext) {
-        if self.core.leading().is_none() {
-            return;
-        }
-        if self.machine.is_sealed() {
-            // The caller that sealed the group may be gone.
-            return self
-                .report(context, CatalogCommand::Remove { group: self.group, generation: self.generation });
-        }
-
-        // The core lets a leader that has become a learner go on leading.
-        let learners = self.core.effective_membership().membership.learners();
-        if learners.contains(self.core.id()) && !self.core.is_changing() {
-            self.step_down(context);
-        }
-
-        if let Some(plan) = self.plan.clone()
-            && plan.is_moving
-        {
-            self.advance_move(context, &plan);
-        }
-    }
-
-    /// Proposes the next membership, or reports that the move is complete.
-    fn advance_move(&mut self, context: &DriverContext, plan: &GroupPlan) {
-        let Some(current) = self.changeable_members() else { return };
-        if current.plan > plan.revision {
-            // The catalog of this node lags.
-            return;
-        }
-
-        let next = self.next_members(context, plan, &current);
-        if next != current {
-            self.propose_members(context, next);
-        } else if next.voters == [plan.replica_ids_of(&plan.placement.voters)] {
-            self.report(context, CatalogCommand::Settle { group: self.group, revision: plan.revision });
-        }
-    }
-
     /// The current membership, once both it and an entry of this leader are committed.
-    fn changeable_members(&self) -> Option<GroupMembership> {
-        if self.core.is_changing() || self.core.uncommitted_first().is_some() {
+    pub(super) fn changeable_members(&self, core: &Core, has_failed: bool) -> Option<GroupMembership> {
+        if core.is_changing() || core.uncommitted_first().is_some() {
             return None;
         }
-        let effective = self.core.effective_membership();
+        let effective = core.effective_membership();
         let followed = self.followed.iter().find(|followed| followed.members_at == effective.log_id);
-        debug_assert!(
-            followed.is_some() || self.failure.is_some(),
-            "each membership in the log has its plan"
-        );
+        debug_assert!(followed.is_some() || has_failed, "each membership in the log has its plan");
 
         Some(GroupMembership {
             voters: effective.membership.configs().to_vec(),
@@ -111,64 +76,37 @@ impl GroupReplica {
         })
     }
 
-    /// If the core refuses, a later turn tries again.
-    fn propose_members(&mut self, context: &DriverContext, members: GroupMembership) {
-        if let Ok(id) = self.core.propose_membership(context.now, members.membership(), None) {
-            self.note_followed(Some(id), members.plan);
-            self.unwritten.push_back(EntryHeader { id, kind: EntryKind::Members(members) }.entry(&[]));
-        }
-    }
-
-    /// The next step towards the plan. The current members if there is none, or none yet.
-    fn next_members(
-        &self,
+    /// Proposes the membership after the [`current`](Self::changeable_members) one, or reports that the move is complete.
+    pub(super) fn advance(
+        &mut self,
+        core: &mut Core,
+        unwritten: &mut Unwritten,
         context: &DriverContext,
+        group: GroupId,
         plan: &GroupPlan,
         current: &GroupMembership,
-    ) -> GroupMembership {
-        // First leave a joint configuration, and add the new members as learners.
-        let voters = current.voters.last().cloned().unwrap_or_default();
-        let uniform = with_voters(plan, vec![voters.clone()]);
-        let wanted = plan.replica_ids_of(&plan.placement.voters);
-        if uniform != *current || voters == wanted {
-            return uniform;
+    ) {
+        if current.plan > plan.revision {
+            // The catalog of this node lags.
+            return;
         }
 
-        let ready = |replica_id: &ReplicaId| self.is_ready(context, *replica_id);
-        // A joint configuration takes effect when it is appended. Without a quorum of the new voters, the group could commit nothing
-        // more, not even the way back.
-        let may_change = wanted.difference(&voters).all(ready)
-            && Membership::new(vec![wanted.clone()], []).is_quorum(Quorum::Write, ready);
-        if may_change { with_voters(plan, vec![voters, wanted]) } else { uniform }
-    }
-
-    /// Whether a member responds, and has almost all entries.
-    ///
-    /// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
-    /// ordered would count, and the joint configuration could wait for it permanently.
-    pub(super) fn is_ready(&self, context: &DriverContext, replica_id: ReplicaId) -> bool {
-        if replica_id == self.replica_id() {
-            return true;
+        let next = next_members(core, &context.links, context.now, plan, current);
+        if next != *current {
+            self.propose_members(core, unwritten, context.now, next);
+        } else if next.voters == [plan.replica_ids_of(&plan.placement.voters)] {
+            self.report(core, context, CatalogCommand::Settle { group, revision: plan.revision });
         }
-        let Some(leader) = self.core.leading() else { return false };
-        let Some((_, progress)) = leader.peers().find(|(peer, _)| **peer == replica_id) else { return false };
-
-        let members_at = self.core.effective_membership().log_id;
-        let has_members = progress.matched().is_some_and(|matched| Some(*matched) >= members_at);
-        let is_close = next_index(progress.matched()).saturating_add(LAG_MAX) >= self.core.log().next_index();
-        let responds = self.is_recent(context.now, progress.acked_time());
-        let hangs = context.links.health(replica_id.node).hangs;
-        responds && !hangs && progress.mode() == Mode::Stream && has_members && is_close
     }
 
     /// Proposes a change to the catalog in the background, at most once in an election timeout.
-    fn report(&mut self, context: &DriverContext, change: CatalogCommand) {
-        if context.now < self.leading.report_at {
+    pub(super) fn report(&mut self, core: &Core, context: &DriverContext, change: CatalogCommand) {
+        if context.now < self.report_at {
             return;
         }
-        let within = self.core.options().election_timeout_max;
+        let within = core.options().election_timeout_max;
         let inner = context.inner.clone();
-        self.leading.report_at = context.now + within;
+        self.report_at = context.now + within;
 
         let Ok(command) = LogCommand::of::<CatalogMachine<()>>(&change, false) else { return };
         context.inner.local.lifecycle().spawn(async move {
@@ -177,6 +115,63 @@ impl GroupReplica {
             }
         });
     }
+
+    /// If the core refuses, a later turn tries again.
+    fn propose_members(
+        &mut self,
+        core: &mut Core,
+        unwritten: &mut Unwritten,
+        now: Time,
+        members: GroupMembership,
+    ) {
+        if let Ok(id) = core.propose_membership(now, members.membership(), None) {
+            self.note_followed(core, Some(id), members.plan);
+            unwritten.push(EntryHeader { id, kind: EntryKind::Members(members) }.entry(&[]));
+        }
+    }
+}
+
+/// The next step towards the plan. The current members if there is none, or none yet.
+fn next_members(
+    core: &Core,
+    links: &Links,
+    now: Time,
+    plan: &GroupPlan,
+    current: &GroupMembership,
+) -> GroupMembership {
+    // First leave a joint configuration, and add the new members as learners.
+    let voters = current.voters.last().cloned().unwrap_or_default();
+    let uniform = with_voters(plan, vec![voters.clone()]);
+    let wanted = plan.replica_ids_of(&plan.placement.voters);
+    if uniform != *current || voters == wanted {
+        return uniform;
+    }
+
+    let ready = |replica_id: &ReplicaId| is_ready(core, links, now, *replica_id);
+    // A joint configuration takes effect when it is appended. Without a quorum of the new voters, the group could commit nothing
+    // more, not even the way back.
+    let may_change = wanted.difference(&voters).all(ready)
+        && Membership::new(vec![wanted.clone()], []).is_quorum(Quorum::Write, ready);
+    if may_change { with_voters(plan, vec![voters, wanted]) } else { uniform }
+}
+
+/// Whether a member responds, and has almost all entries.
+///
+/// It must have the last membership, which is newer than the plan. Otherwise a learner that died just before its promotion was
+/// ordered would count, and the joint configuration could wait for it permanently.
+pub(super) fn is_ready(core: &Core, links: &Links, now: Time, replica_id: ReplicaId) -> bool {
+    if replica_id == *core.id() {
+        return true;
+    }
+    let Some(leader) = core.leading() else { return false };
+    let Some((_, progress)) = leader.peers().find(|(peer, _)| **peer == replica_id) else { return false };
+
+    let members_at = core.effective_membership().log_id;
+    let has_members = progress.matched().is_some_and(|matched| Some(*matched) >= members_at);
+    let is_close = next_index(progress.matched()).saturating_add(LAG_MAX) >= core.log().next_index();
+    let responds = is_recent(core, now, progress.acked_time());
+    let hangs = links.health(replica_id.node).hangs;
+    responds && !hangs && progress.mode() == Mode::Stream && has_members && is_close
 }
 
 /// A membership with these sets of voters. All other replicas of the placement are its learners.

@@ -2,7 +2,6 @@
 //!
 //! Snapshot and log become durable independently, so this also reconciles them after a crash.
 
-use std::collections::VecDeque;
 use std::io::Read as _;
 use std::sync::Arc;
 
@@ -14,14 +13,22 @@ use quorate_log::SnapshotReader;
 use quorate_log::shared::StoredGroup;
 use tokio::sync::mpsc;
 
-use super::GroupReplica;
+use super::apply::MachineJob;
 use super::elections::Elections;
-use super::following::Following;
+use super::heartbeats::FollowerEnd;
 use super::leading::Leading;
-use super::moves::FollowedPlan;
-use super::snapshot_building::Building;
+use super::load::Loading;
+use super::moves::{FollowedPlan, Moves};
+use super::proposers::Proposers;
+use super::reads::{LocalReaders, UnconfirmedReads};
+use super::responses::Responses;
+use super::snapshot_building::Snapshots;
 use super::snapshot_receiving::Receiving;
+use super::space::ReserveClaim;
 use super::status::WriteRate;
+use super::takeover::Takeover;
+use super::writes::Unwritten;
+use super::{Core, GroupReplica};
 use crate::fleet::model::entry::{
     DAMAGED, EntryHeader, EntryKind, GroupMembership, Key, Label, LeaderId, LogId, Placed, Vote, extend,
 };
@@ -157,7 +164,7 @@ impl GroupReplica {
         let found = RecoveredLog::read(setup, stored, &machine)?;
 
         let mut replica = Self::new(setup, Time::ZERO, label, machine, found);
-        replica.schedule_load(progress);
+        replica.loading = Loading::schedule(&replica.core, &replica.machine, progress);
         Ok(replica)
     }
 
@@ -181,13 +188,7 @@ impl GroupReplica {
             .chain(effective)
             .map(|(members_at, members)| FollowedPlan { members_at, revision: members.plan });
 
-        let mut core = quorate_core::Replica::new(
-            label.replica_id,
-            setup.options.clone(),
-            stored,
-            now,
-            setup.host.random(),
-        );
+        let mut core = Core::new(label.replica_id, setup.options.clone(), stored, now, setup.host.random());
         core.keep_all_for_catch_up();
         core.set_failover(quorate_core::Failover::AtLeaseEnd);
         // Hashed, because the ids of the groups that one node leads often follow a pattern.
@@ -208,23 +209,24 @@ impl GroupReplica {
             core,
             machine,
             plan: None,
-            followed: followed.collect(),
-            unwritten: VecDeque::new(),
-            responses: VecDeque::new(),
-            loading: None,
-            busy_since: None,
-            apply_retry: None,
-            snapshot_file_bytes: found.snapshot_bytes,
-            building: Building::default(),
-            receiving: Receiving::Idle,
-            retains_entries: false,
+            moves: Moves::new(followed.collect()),
+            unwritten: Unwritten::default(),
+            responses: Responses::default(),
+            loading: Loading::default(),
+            job: MachineJob::default(),
+            snapshots: Snapshots::new(found.snapshot_bytes),
+            receiving: Receiving::default(),
             elections: Elections::default(),
-            first_campaign: None,
             leading: Leading::default(),
-            following: Following::default(),
+            proposers: Proposers::default(),
+            reads: UnconfirmedReads::default(),
+            withholding: None,
+            following: FollowerEnd::default(),
+            takeover: Takeover::default(),
+            reserve: ReserveClaim::default(),
             steering: None,
             writes: WriteRate::default(),
-            readers: Vec::new(),
+            readers: LocalReaders::default(),
             armed: None,
             failure: None,
         })

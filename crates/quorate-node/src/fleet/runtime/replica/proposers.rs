@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::{Options, Time};
+
 use crate::fleet::model::entry::ProposalId;
 use crate::fleet::model::wire::CallOutcome;
-use crate::fleet::runtime::context::{CallOrigin, DriverContext};
-use crate::fleet::runtime::window::new_window;
+use crate::fleet::runtime::context::CallOrigin;
+use crate::fleet::runtime::links::Links;
+use crate::fleet::runtime::window::{SharedWindow, new_window};
 use crate::state::records::window::{ApplyWindow, WindowSlot};
 
 #[derive(Default)]
@@ -51,16 +54,18 @@ impl Proposers {
     /// `None` if the command is unlikely to be applied in time.
     pub(super) fn admit(
         &mut self,
-        context: &mut DriverContext,
+        shared: &mut SharedWindow,
+        options: &Options,
+        now: Time,
         id: ProposalId,
         bytes: usize,
         within: Duration,
     ) -> Option<Admission> {
-        let window = self.window.get_or_insert_with(|| new_window(&context.setup.options));
+        let window = self.window.get_or_insert_with(|| new_window(options));
         if !window.has_room(bytes, within) {
             return None;
         }
-        let number = context.window.enter(context.now, bytes, within, self.waiting.is_empty())?;
+        let number = shared.enter(now, bytes, within, self.waiting.is_empty())?;
         Some(Admission { id, _slot: window.add(bytes), number })
     }
 
@@ -80,15 +85,20 @@ impl Proposers {
     }
 
     /// Sends the outcomes of applied entries to their callers. The index identifies a caller, because a step down removes all callers.
-    pub(super) fn complete(&mut self, context: &mut DriverContext, outcomes: Vec<(u64, CallOutcome)>) {
+    pub(super) fn complete(
+        &mut self,
+        links: &mut Links,
+        shared: &mut SharedWindow,
+        outcomes: Vec<(u64, CallOutcome)>,
+    ) {
         for (index, outcome) in outcomes {
             if self.waiting.front().is_some_and(|proposer| proposer.index == index)
                 && let Some(Proposer { caller, admission, .. }) = self.waiting.pop_front()
             {
-                context.complete_call(caller, outcome);
+                caller.complete(links, outcome);
                 if let Some(admission) = admission {
                     self.indexes.remove(&admission.id);
-                    context.window.leave(admission.number);
+                    shared.leave(admission.number);
                 }
             }
         }
@@ -101,11 +111,11 @@ impl Proposers {
     }
 
     /// The callers try again at the next leader, which applies their commands once.
-    pub(super) fn abandon(&mut self, context: &mut DriverContext) {
+    pub(super) fn abandon(&mut self, links: &mut Links, shared: &mut SharedWindow) {
         for Proposer { caller, admission, .. } in std::mem::take(self).waiting {
-            context.complete_call(caller, CallOutcome::Lost);
+            caller.complete(links, CallOutcome::Lost);
             if let Some(admission) = admission {
-                context.window.leave(admission.number);
+                shared.leave(admission.number);
             }
         }
     }

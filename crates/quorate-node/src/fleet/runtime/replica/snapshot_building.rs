@@ -1,17 +1,25 @@
 //! Builds the snapshots of a replica, after which the core purges the log.
 //!
 //! A state in memory is frozen, and then written to one file (`snapshot_files.rs`). A state on disk joins a checkpoint
-//! instead (`driver/checkpoint.rs`). Both ways end in [`GroupReplica::built`].
+//! instead (`driver/checkpoint.rs`). Both ways end in [`Snapshots::built`].
+
+use std::sync::Arc;
 
 use quorate_core::Time;
 use quorate_core::log::next_index;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::GroupReplica;
-use crate::fleet::runtime::context::{BuiltSnapshot, DriverContext, JobResult, Setup, report_unstored};
-use crate::fleet::runtime::driver::checkpoint::CheckpointRequest;
+use super::Core;
+use super::retention::Retention;
+use crate::fleet::model::entry::Key;
+use crate::fleet::model::types::{Counters, GroupId};
+use crate::fleet::runtime::context::{
+    BuiltSnapshot, DriverContext, FrozenSnapshot, JobResult, Setup, report_unstored,
+};
+use crate::fleet::runtime::driver::checkpoint::{CheckpointRequest, Checkpoints};
+use crate::fleet::runtime::scheduling::PermitQueue;
 use crate::fleet::runtime::snapshot_files;
-use crate::fleet::store::replica_state::FrozenReplica;
+use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::Audited as _;
 use crate::storage::space::CATCH_UP_LOGS_MAX;
@@ -20,9 +28,13 @@ use crate::storage::spool::Spool;
 /// A single failure may have been a transient lack of space.
 const SPOOL_FAILURES_MAX: u8 = 2;
 
-/// The snapshot that a replica builds now or next.
+/// The newest snapshot of a replica, and the one that it builds now or next.
 #[derive(Default)]
-pub(super) struct Building {
+pub(super) struct Snapshots {
+    /// Size of the newest snapshot. 0 if there is none, or only the marker of a state on disk.
+    file_bytes: u64,
+    retention: Retention,
+
     phase: BuildPhase,
     purpose: Purpose,
     space: SnapshotSpace,
@@ -71,13 +83,36 @@ enum SnapshotSpace {
     Lacking,
 }
 
-impl Building {
+impl Snapshots {
+    pub(super) fn new(file_bytes: u64) -> Self {
+        Self { file_bytes, ..Self::default() }
+    }
+
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// A received snapshot of this size has replaced the file.
+    pub(super) fn note_installed(&mut self, bytes: u64) {
+        self.file_bytes = bytes;
+    }
+
+    /// The size of the newest snapshot, or of the state on disk.
+    pub(super) fn bytes(&self, machine: &ReplicaState) -> u64 {
+        machine.on_disk().map_or(self.file_bytes, |disk| disk.bytes())
+    }
+
+    /// The size that counts for the quota. Sessions and extras do not, because no command of the application could free them.
+    pub(super) fn quota_bytes(&self, machine: &ReplicaState) -> u64 {
+        self.bytes(machine).saturating_sub(machine.stored_header_bytes())
+    }
+
     pub(super) fn phase(&self) -> BuildPhase {
         self.phase
     }
 
     /// Whether the snapshot file is about to be replaced.
-    pub(super) fn is_running(&self) -> bool {
+    pub(super) fn is_building(&self) -> bool {
         self.phase != BuildPhase::Idle
     }
 
@@ -90,162 +125,131 @@ impl Building {
         (self.not_before > now).then_some(self.not_before)
     }
 
-    /// Whether the snapshot is measured before it is written.
-    fn needs_size(&self) -> bool {
-        self.space != SnapshotSpace::Ample
-    }
-
-    fn note_failure(&mut self, context: &DriverContext, error: StateErrorKind) {
-        self.phase = BuildPhase::Idle;
-        self.space = match error {
-            // Only an attempt with a known size may use the reserve of the disk, so only its failure shows that the
-            // snapshot does not fit.
-            StateErrorKind::NoSpace if self.needs_size() => SnapshotSpace::Lacking,
-            StateErrorKind::NoSpace => SnapshotSpace::Tight,
-            _ => SnapshotSpace::Ample,
-        };
-        self.failures = self.failures.saturating_add(1);
-        self.not_before = context.now + context.setup.backoff(self.failures);
-    }
-
-    /// Returns the purpose that the snapshot has served.
-    fn note_success(&mut self, context: &DriverContext, bytes: u64) -> Purpose {
-        let is_tight = !context.setup.log.has_space_for_snapshot(bytes, 0);
-        if self.spool_failures < SPOOL_FAILURES_MAX {
-            let blames_spool = self.needs_size() && self.failures == 1 && !is_tight;
-            self.spool_failures = if blames_spool { self.spool_failures + 1 } else { 0 };
-        }
-
-        self.phase = BuildPhase::Idle;
-        self.space = if self.needs_size() && is_tight { SnapshotSpace::Tight } else { SnapshotSpace::Ample };
-        self.failures = 0;
-        std::mem::take(&mut self.purpose)
-    }
-}
-
-impl GroupReplica {
     /// Purges the applied entries, after a new snapshot if that is needed. Keeps those that a peer needs after a snapshot that it was sent,
     /// and those that are [retained](super::retention).
-    pub(crate) fn compact(&mut self, setup: &Setup) {
-        if self.core.snapshot() >= self.core.applied() {
-            let end = self.retain_entries(setup, next_index(self.core.snapshot()));
-            self.purge_before(end);
-        } else if self.building.purpose == Purpose::Routine {
-            self.building.purpose = Purpose::Compaction;
-            self.core.snapshot_now();
+    pub(super) fn compact(&mut self, core: &mut Core, machine: &ReplicaState, setup: &Setup) {
+        if core.snapshot() >= core.applied() {
+            let end = self.retention.retain_entries(core, machine, setup, next_index(core.snapshot()));
+            purge_before(core, end);
+        } else if self.purpose == Purpose::Routine {
+            self.purpose = Purpose::Compaction;
+            core.snapshot_now();
         }
     }
 
-    /// Handles damage in the log from the index `first` on, or with `None` in the snapshot.
-    ///
-    /// The state in memory is intact. A new snapshot of it replaces the old one, and the entries that it has applied. A state on
-    /// disk is its own snapshot, so it can replace only entries.
-    pub(crate) fn repair(&mut self, first: Option<u64>, cause: String) {
-        let is_replaceable = match first {
-            Some(first) => self.has_applied(first),
-            None => !self.machine.is_on_disk(),
-        };
-        if !is_replaceable {
-            return self.fail(StateError::damaged(cause));
+    /// Commands may have made the state smaller. Only a new snapshot shows that, and gives the disk space back.
+    pub(super) fn compact_if_short_of_space(
+        &mut self,
+        core: &mut Core,
+        machine: &ReplicaState,
+        setup: &Setup,
+    ) {
+        let is_on_disk = machine.on_disk().is_some();
+        let is_over_quota = !is_on_disk && self.quota_bytes(machine) > setup.limits.group_bytes;
+        let occupies_disk = is_on_disk || self.file_bytes > 0;
+        if is_over_quota || occupies_disk && !setup.log.has_space() {
+            self.compact(core, machine, setup);
         }
-        if self.building.purpose == Purpose::Routine {
+    }
+
+    /// See [`Retention::review`].
+    pub(super) fn review_retention(&mut self, core: &Core, machine: &ReplicaState, setup: &Setup) {
+        self.retention.review(core, machine, setup);
+    }
+
+    /// Requests a snapshot that replaces the damaged log from the index `first` on, or with `None` the damaged snapshot.
+    pub(super) fn repair(&mut self, core: &mut Core, group: GroupId, first: Option<u64>, cause: String) {
+        if self.purpose == Purpose::Routine {
             tracing::error!(
-                group = self.group,
+                group,
                 cause,
                 "stored data of a replica is damaged; writing it again from its state"
             );
         }
 
         // A peer that needs these entries cannot get them anyway.
-        self.core.purge(first.unwrap_or(0));
-        self.building.purpose = Purpose::Repair;
-        self.core.snapshot_now();
-    }
-
-    /// The size of the newest snapshot, or of the state on disk.
-    pub(crate) fn snapshot_bytes(&self) -> u64 {
-        self.machine.on_disk().map_or(self.snapshot_file_bytes, |disk| disk.bytes())
-    }
-
-    /// The size that counts for the quota. Sessions and extras do not, because no command of the application could free them.
-    pub(super) fn quota_bytes(&self) -> u64 {
-        self.snapshot_bytes().saturating_sub(self.machine.stored_header_bytes())
+        core.purge(first.unwrap_or(0));
+        self.purpose = Purpose::Repair;
+        core.snapshot_now();
     }
 
     /// Keeps a permit for a snapshot that was granted during a job of the state machine, for a limited time.
     ///
     /// Under steady load, one job follows the other, so each permit comes during a job. A state machine that hangs must not keep it.
     /// One that is only slow asks again after its job, and gets twice the time.
-    pub(super) fn hold_build_permit(&mut self, context: &mut DriverContext, busy_since: Time) {
-        let held = self.building.permits_held;
-        let duration = context.setup.options.lease.saturating_mul(2_u32.saturating_pow(held.into()));
-        if context.builders.hold(self.key(), busy_since + duration) {
-            self.building.permits_held = held.saturating_add(1);
+    pub(super) fn hold_build_permit(
+        &mut self,
+        builders: &mut PermitQueue<OwnedSemaphorePermit>,
+        setup: &Setup,
+        key: Key,
+        busy_since: Time,
+    ) {
+        let held = self.permits_held;
+        let duration = setup.options.lease.saturating_mul(2_u32.saturating_pow(held.into()));
+        if builders.hold(key, busy_since + duration) {
+            self.permits_held = held.saturating_add(1);
         }
     }
 
-    /// Whether the next snapshot waits, [as in the main group](crate::state::replicated::snapshots::NodeSnapshots::is_postponed).
-    ///
-    /// All groups of the node may be waiting, and their snapshots may grow by all that the shared log holds. So its whole size counts.
-    fn is_postponed(&self, context: &DriverContext) -> bool {
-        let log = &context.setup.log;
-        let awaits_replay = self.machine.audit().record().awaits_replay();
-        awaits_replay
-            && self.building.purpose != Purpose::Repair
-            && log.has_space_for_snapshot(log.bytes() / 2, 0)
-    }
-
     /// Without a marker, each start would discard the slot, and apply the whole log again.
-    pub(super) fn request_first_marker(&mut self) {
-        if self.machine.is_on_disk() && self.core.snapshot().is_none() && !self.building.is_running() {
-            self.core.snapshot_now();
+    pub(super) fn request_first_marker(&self, core: &mut Core, machine: &ReplicaState) {
+        if machine.is_on_disk() && core.snapshot().is_none() && !self.is_building() {
+            core.snapshot_now();
         }
     }
 
     /// Lets a state on disk join the next [checkpoint](crate::fleet::runtime::driver::checkpoint), if a snapshot is due.
-    pub(super) fn request_checkpoint(&mut self, context: &mut DriverContext) {
-        if let Some(disk) = self.machine.on_disk()
-            && context.now >= self.building.not_before
-            && self.core.next_build()
+    pub(super) fn request_checkpoint(
+        &mut self,
+        core: &mut Core,
+        machine: &ReplicaState,
+        checkpoints: &mut Checkpoints,
+        now: Time,
+        group: GroupId,
+    ) {
+        if let Some(disk) = machine.on_disk()
+            && now >= self.not_before
+            && core.next_build()
         {
-            self.building.phase = BuildPhase::Checkpoint;
-            context.checkpoints.waiting.push_back(CheckpointRequest {
-                group: self.group,
-                key: self.key(),
-                applied: self.core.applied().copied(),
+            self.phase = BuildPhase::Checkpoint;
+            checkpoints.waiting.push_back(CheckpointRequest {
+                group,
+                key: core.id().since,
+                applied: core.applied().copied(),
                 guard: disk.guard(),
             });
         }
     }
 
-    pub(crate) fn awaits_checkpoint(&self) -> bool {
-        self.building.phase == BuildPhase::Checkpoint
-    }
-
     /// Starts the job that freezes the state for a snapshot, if one is due and it is this replica's turn.
-    pub(super) fn freeze(&mut self, context: &mut DriverContext) -> bool {
-        let is_due = self.core.ready().build && context.now >= self.building.not_before;
-        if !is_due || self.is_postponed(context) {
+    pub(super) fn freeze(
+        &mut self,
+        core: &mut Core,
+        machine: &Arc<ReplicaState>,
+        context: &mut DriverContext,
+    ) -> bool {
+        let is_due = core.ready().build && context.now >= self.not_before;
+        if !is_due || self.is_postponed(machine, &context.setup) {
             return false;
         }
         let acquire = || context.building.clone().try_acquire_owned().ok();
-        let Some(permit) = context.builders.take(self.key(), acquire) else { return false };
-        if !self.core.next_build() {
+        let Some(permit) = context.builders.take(core.id().since, acquire) else { return false };
+        if !core.next_build() {
             return false;
         }
-        self.building.phase = BuildPhase::Freezing;
-        self.building.permits_held = 0;
+        self.phase = BuildPhase::Freezing;
+        self.permits_held = 0;
 
-        let machine = self.machine.clone();
-        let needs_size = self.building.needs_size();
+        let machine = machine.clone();
+        let needs_size = self.needs_size();
         // A spool on the disk may have taken the space that the last attempt lacked.
-        let avoids_spool = needs_size || self.building.spool_failures >= SPOOL_FAILURES_MAX;
-        context.run(self.key(), move || {
+        let avoids_spool = needs_size || self.spool_failures >= SPOOL_FAILURES_MAX;
+        context.run(core.id().since, move || {
             let freeze =
                 || if avoids_spool { machine.freeze_for(&Spool::default()) } else { machine.freeze() };
             // A frozen state can be written only once. No entry is applied during this job, so the second one is equal.
             let size = if needs_size { snapshot_files::measure(freeze()?).ok() } else { None };
-            Ok(JobResult::Frozen { frozen: Box::new(freeze()?), size, permit })
+            Ok(JobResult::Frozen(Box::new(FrozenSnapshot { frozen: freeze()?, size, permit })))
         });
         true
     }
@@ -253,19 +257,18 @@ impl GroupReplica {
     /// Writes a snapshot, while further entries are applied.
     pub(super) fn build(
         &mut self,
+        machine: &Arc<ReplicaState>,
         context: &mut DriverContext,
-        frozen: FrozenReplica,
-        size: Option<u64>,
-        permit: OwnedSemaphorePermit,
+        group: GroupId,
+        key: Key,
+        snapshot: FrozenSnapshot,
     ) {
-        debug_assert!(self.building.phase == BuildPhase::Freezing, "R7: the job was to freeze the state");
-        self.building.phase = BuildPhase::Writing;
-        self.busy_since = None;
+        debug_assert!(self.phase == BuildPhase::Freezing, "R7: the job was to freeze the state");
+        self.phase = BuildPhase::Writing;
 
-        let group = self.group;
-        let key = self.key();
+        let FrozenSnapshot { frozen, size, permit } = snapshot;
         let setup = context.setup.clone();
-        let machine = self.machine.clone();
+        let machine = machine.clone();
         context.run(key, move || {
             let last = frozen.applied();
             let header_bytes = frozen.header_bytes();
@@ -280,50 +283,101 @@ impl GroupReplica {
     }
 
     /// Takes the result of [`build`](Self::build), or of a checkpoint.
-    pub(super) fn built(&mut self, context: &mut DriverContext, built: Result<BuiltSnapshot, StateError>) {
-        debug_assert!(self.building.is_running(), "only a snapshot that was begun is built");
+    pub(super) fn built(
+        &mut self,
+        core: &mut Core,
+        machine: &ReplicaState,
+        setup: &Setup,
+        counters: &mut Counters,
+        now: Time,
+        built: Result<BuiltSnapshot, StateError>,
+    ) {
+        debug_assert!(self.is_building(), "only a snapshot that was begun is built");
         let BuiltSnapshot { last, bytes } = match built {
             Ok(snapshot) => snapshot,
             Err(error) => {
-                self.building.note_failure(context, error.kind());
-                self.core.built(None);
-                self.core.snapshot_now();
+                self.note_failure(setup, now, error.kind());
+                core.built(None);
+                core.snapshot_now();
                 return;
             }
         };
 
-        let purpose = self.building.note_success(context, bytes);
-        self.snapshot_file_bytes = bytes;
-        context.counters.snapshots_built += 1;
+        let purpose = self.note_success(setup, bytes);
+        self.file_bytes = bytes;
+        counters.snapshots_built += 1;
 
         let covered = next_index(last.as_ref());
         let end = match purpose {
             Purpose::Repair => covered,
-            Purpose::Routine | Purpose::Compaction => self.retain_entries(&context.setup, covered),
+            Purpose::Routine | Purpose::Compaction => {
+                self.retention.retain_entries(core, machine, setup, covered)
+            }
         };
         // The core purges by its own policy as soon as it learns of the snapshot.
-        self.core.options_mut().keep_in_log = context.setup.options.keep_in_log.max(covered - end);
-        self.core.built(last);
+        core.options_mut().keep_in_log = setup.options.keep_in_log.max(covered - end);
+        core.built(last);
         if purpose != Purpose::Routine {
-            self.purge_before(end);
+            purge_before(core, end);
         }
-        self.limit_catch_up(context);
+        self.limit_catch_up(core, machine, setup);
     }
 
-    fn purge_before(&mut self, end: u64) {
-        if let Some(last) = end.checked_sub(1) {
-            self.core.purge_unneeded(last);
+    /// Whether the snapshot is measured before it is written.
+    fn needs_size(&self) -> bool {
+        self.space != SnapshotSpace::Ample
+    }
+
+    /// Whether the next snapshot waits, [as in the main group](crate::state::replicated::snapshots::NodeSnapshots::is_postponed).
+    ///
+    /// All groups of the node may be waiting, and their snapshots may grow by all that the shared log holds. So its whole size counts.
+    fn is_postponed(&self, machine: &ReplicaState, setup: &Setup) -> bool {
+        let log = &setup.log;
+        let awaits_replay = machine.audit().record().awaits_replay();
+        awaits_replay && self.purpose != Purpose::Repair && log.has_space_for_snapshot(log.bytes() / 2, 0)
+    }
+
+    fn note_failure(&mut self, setup: &Setup, now: Time, error: StateErrorKind) {
+        self.phase = BuildPhase::Idle;
+        self.space = match error {
+            // Only an attempt with a known size may use the reserve of the disk, so only its failure shows that the
+            // snapshot does not fit.
+            StateErrorKind::NoSpace if self.needs_size() => SnapshotSpace::Lacking,
+            StateErrorKind::NoSpace => SnapshotSpace::Tight,
+            _ => SnapshotSpace::Ample,
+        };
+        self.failures = self.failures.saturating_add(1);
+        self.not_before = now + setup.backoff(self.failures);
+    }
+
+    /// Returns the purpose that the snapshot has served.
+    fn note_success(&mut self, setup: &Setup, bytes: u64) -> Purpose {
+        let is_tight = !setup.log.has_space_for_snapshot(bytes, 0);
+        if self.spool_failures < SPOOL_FAILURES_MAX {
+            let blames_spool = self.needs_size() && self.failures == 1 && !is_tight;
+            self.spool_failures = if blames_spool { self.spool_failures + 1 } else { 0 };
         }
+
+        self.phase = BuildPhase::Idle;
+        self.space = if self.needs_size() && is_tight { SnapshotSpace::Tight } else { SnapshotSpace::Ample };
+        self.failures = 0;
+        std::mem::take(&mut self.purpose)
     }
 
     /// Gives up the entries for a peer that catches up, if they are several times the state, or fill the disk.
-    fn limit_catch_up(&mut self, context: &DriverContext) {
-        let Setup { log, limits, .. } = &context.setup;
-        let Some(leader) = self.core.leading() else { return };
+    fn limit_catch_up(&self, core: &mut Core, machine: &ReplicaState, setup: &Setup) {
+        let Setup { log, limits, .. } = setup;
+        let Some(leader) = core.leading() else { return };
         let is_kept = leader.peers().any(|(_, progress)| progress.needed_from().is_some());
-        let bytes_max = self.snapshot_bytes().max(limits.log_bytes).saturating_mul(CATCH_UP_LOGS_MAX);
-        if is_kept && log.bytes_of(self.key()) > bytes_max.min(log.bytes_for_entries()) {
-            self.core.purge(self.core.log().next_index());
+        let bytes_max = self.bytes(machine).max(limits.log_bytes).saturating_mul(CATCH_UP_LOGS_MAX);
+        if is_kept && log.bytes_of(core.id().since) > bytes_max.min(log.bytes_for_entries()) {
+            core.purge(core.log().next_index());
         }
+    }
+}
+
+fn purge_before(core: &mut Core, end: u64) {
+    if let Some(last) = end.checked_sub(1) {
+        core.purge_unneeded(last);
     }
 }

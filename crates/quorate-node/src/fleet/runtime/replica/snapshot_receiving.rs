@@ -1,23 +1,32 @@
 //! Installs a snapshot whose data has arrived (`driver/receptions.rs`).
 
-use quorate_core::Install;
+use std::sync::Arc;
+
 use quorate_core::log::next_index;
 
-use super::GroupReplica;
-use crate::fleet::model::entry::{Placed, ReplicaId, Vote};
-use crate::fleet::model::types::GroupId;
+use super::Core;
+use super::responses::Responses;
+use super::snapshot_building::Snapshots;
+use crate::fleet::model::entry::{Key, ReplicaId};
+use crate::fleet::model::types::{Counters, GroupId};
 use crate::fleet::model::wire::ReplicaResponse;
 use crate::fleet::runtime::context::{DriverContext, JobResult, report_unstored};
-use crate::fleet::runtime::links::{NetworkEvent, ResponseTarget};
+use crate::fleet::runtime::links::{Links, NetworkEvent, ResponseTarget};
 use crate::fleet::runtime::scheduling::DropOnWorker;
 use crate::fleet::runtime::snapshot_files::IncomingFile;
-use crate::fleet::store::replica_state::{ReplicaState, SnapshotPosition};
+use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::checks::audit::Audited as _;
 
+/// The snapshot that the core has accepted, if any.
+#[derive(Default)]
+pub(super) struct Receiving {
+    phase: Phase,
+}
+
 /// The phases of a snapshot that the core has accepted, in their order. Its sender gets a response at their end.
 #[derive(Default)]
-pub(super) enum Receiving {
+enum Phase {
     #[default]
     Idle,
     /// Waits until the present state is saved, or known to be undisputed.
@@ -29,146 +38,152 @@ pub(super) enum Receiving {
 }
 
 pub(super) struct ReceivedSnapshot {
-    file: DropOnWorker<IncomingFile>,
-    sender: ResponseTarget,
+    pub(super) file: DropOnWorker<IncomingFile>,
+    pub(super) sender: ResponseTarget,
 }
 
 impl Receiving {
     pub(super) fn sender(&self) -> Option<ResponseTarget> {
-        match self {
-            Self::Idle => None,
-            Self::Preparing(snapshot) | Self::Ready(snapshot) => Some(snapshot.sender),
-            Self::Installing { sender } => Some(*sender),
+        match &self.phase {
+            Phase::Idle => None,
+            Phase::Preparing(snapshot) | Phase::Ready(snapshot) => Some(snapshot.sender),
+            Phase::Installing { sender } => Some(*sender),
         }
     }
-}
 
-impl GroupReplica {
-    /// A load counts too: only its end shows whether the state is disputed, and must be saved before a snapshot replaces it.
-    pub(crate) fn refuses_snapshots(&self) -> bool {
-        !matches!(self.receiving, Receiving::Idle) || self.is_loading()
+    /// Whether a snapshot waits for its installation.
+    pub(super) fn has_file(&self) -> bool {
+        matches!(self.phase, Phase::Preparing(_) | Phase::Ready(_))
     }
 
-    /// Offers a complete snapshot to the core.
-    pub(crate) fn offer(
+    pub(super) fn is_installing(&self) -> bool {
+        matches!(self.phase, Phase::Installing { .. })
+    }
+
+    /// Keeps a snapshot of `leader` that the core has just accepted.
+    pub(super) fn accept(
         &mut self,
-        context: &mut DriverContext,
-        requester: ResponseTarget,
-        vote: Vote,
-        mut file: DropOnWorker<IncomingFile>,
+        core: &Core,
+        machine: &Arc<ReplicaState>,
+        context: &DriverContext,
+        group: GroupId,
+        leader: ReplicaId,
+        snapshot: ReceivedSnapshot,
     ) {
-        let position = file.get_mut().and_then(|file| file.position().ok());
-        let Some(SnapshotPosition { applied: Some(last), members_at, members }) = position else {
-            return context.respond(requester, ReplicaResponse::Refused);
-        };
-
-        match self.core.install(context.now, &vote, &last, Placed::new(members_at, members.membership())) {
-            Install::Accepted => {
-                self.note_followed(members_at, members.plan);
-                debug_assert!(self.receiving.sender().is_none(), "the core accepts one snapshot at a time");
-                let snapshot = Box::new(ReceivedSnapshot { file, sender: requester });
-                if self.core.applied().is_some() {
-                    self.receiving = Receiving::Preparing(snapshot);
-                    self.prepare_install(context, vote.leader_id.node_id);
-                } else {
-                    self.receiving = Receiving::Ready(snapshot);
-                }
-            }
-            Install::Covered(reply) | Install::HigherVote(reply) => {
-                self.respond_after(
-                    context,
-                    reply.after,
-                    requester,
-                    ReplicaResponse::Installed(reply.message),
-                );
-            }
-            Install::Busy | Install::Impossible(_) => context.respond(requester, ReplicaResponse::Refused),
+        debug_assert!(self.sender().is_none(), "the core accepts one snapshot at a time");
+        let snapshot = Box::new(snapshot);
+        if core.applied().is_some() {
+            self.phase = Phase::Preparing(snapshot);
+            prepare_install(machine, context, group, core.id().since, leader);
+        } else {
+            self.phase = Phase::Ready(snapshot);
         }
     }
 
-    /// Lets the verifier save the present state, if it is disputed.
-    fn prepare_install(&self, context: &DriverContext, sender: ReplicaId) {
-        let group = self.group;
-        let key = self.key();
-        let state = self.machine.clone();
-        let verifier = context.inner.verifier.clone();
-        let events = context.links.snapshot_events();
-        context.inner.local.lifecycle().spawn(async move {
-            let is_allowed =
-                verifier.prepare_install(Some(group), key, &*state, (sender.node, sender.since)).await;
-            // An error means that the driver has ended.
-            let _ = events.send(NetworkEvent::InstallPrepared(key, is_allowed));
-        });
-    }
-
-    pub(crate) fn install_prepared(&mut self, context: &mut DriverContext, is_allowed: bool) {
-        debug_assert!(matches!(self.receiving, Receiving::Preparing(_)), "the verifier responds once");
-        self.receiving = match std::mem::take(&mut self.receiving) {
-            Receiving::Preparing(snapshot) if is_allowed => Receiving::Ready(snapshot),
-            Receiving::Preparing(snapshot) => {
-                self.core.install_failed();
+    pub(super) fn install_prepared(&mut self, core: &mut Core, links: &mut Links, is_allowed: bool) {
+        debug_assert!(matches!(self.phase, Phase::Preparing(_)), "the verifier responds once");
+        self.phase = match std::mem::take(&mut self.phase) {
+            Phase::Preparing(snapshot) if is_allowed => Phase::Ready(snapshot),
+            Phase::Preparing(snapshot) => {
+                core.install_failed();
                 drop(snapshot.file);
-                context.respond(snapshot.sender, ReplicaResponse::Refused);
-                Receiving::Idle
+                links.respond_to(snapshot.sender, ReplicaResponse::Refused);
+                Phase::Idle
             }
             other => other,
         };
     }
 
     /// Starts the job that installs the received snapshot, if that is due.
-    pub(super) fn install(&mut self, context: &mut DriverContext) -> bool {
-        let Receiving::Ready(snapshot) = &mut self.receiving else { return false };
+    pub(super) fn install(
+        &mut self,
+        core: &mut Core,
+        machine: &Arc<ReplicaState>,
+        snapshots: &Snapshots,
+        context: &mut DriverContext,
+        group: GroupId,
+    ) -> bool {
+        let Phase::Ready(snapshot) = &mut self.phase else { return false };
         // A snapshot that is being built is older, and its file could replace the received one.
-        if self.building.is_running() || self.core.next_install().is_none() {
+        if snapshots.is_building() || core.next_install().is_none() {
             return false;
         }
         let file = snapshot.file.take();
-        self.receiving = Receiving::Installing { sender: snapshot.sender };
+        self.phase = Phase::Installing { sender: snapshot.sender };
 
         if let Some(slots) = context.setup.slots() {
-            slots.unmark(self.key());
+            slots.unmark(core.id().since);
             // After the installation, a checkpoint replaces the file by a marker.
-            self.core.snapshot_now();
+            core.snapshot_now();
         }
 
-        let group = self.group;
-        let machine = self.machine.clone();
-        context.run(self.key(), move || {
+        let machine = machine.clone();
+        context.run(core.id().since, move || {
             let file = file.ok_or_else(|| StateError::broken("the snapshot to install was not received"))?;
             publish_and_load(group, file, &machine)
         });
         true
     }
 
-    pub(super) fn installed(&mut self, context: &mut DriverContext, bytes: Result<u64, StateError>) {
-        self.busy_since = None;
-        let Receiving::Installing { sender } = self.receiving else {
+    /// Takes the result of that job, and responds to the sender. An error stops the replica.
+    pub(super) fn installed(
+        &mut self,
+        core: &mut Core,
+        snapshots: &mut Snapshots,
+        responses: &mut Responses,
+        links: &mut Links,
+        counters: &mut Counters,
+        bytes: Result<u64, StateError>,
+    ) -> Result<(), StateError> {
+        let Phase::Installing { sender } = self.phase else {
             let cause = "invariant R8 is broken: the installed snapshot was not received";
-            return self.fail(StateError::broken(cause));
+            return Err(StateError::broken(cause));
         };
-        self.receiving = Receiving::Idle;
+        self.phase = Phase::Idle;
 
         match bytes {
-            Ok(bytes) => self.snapshot_file_bytes = bytes,
+            Ok(bytes) => snapshots.note_installed(bytes),
             Err(error) => {
-                self.core.install_failed();
+                core.install_failed();
                 let refusal = if error.is_lack_of_space() {
                     ReplicaResponse::NO_SPACE
                 } else {
                     ReplicaResponse::Refused
                 };
-                return context.respond(sender, refusal);
+                links.respond_to(sender, refusal);
+                return Ok(());
             }
         }
 
-        let Some(reply) = self.core.installed() else {
+        let Some(reply) = core.installed() else {
             // The log contradicts the snapshot. The core is broken, which stops the replica (R1).
-            return context.respond(sender, ReplicaResponse::Refused);
+            links.respond_to(sender, ReplicaResponse::Refused);
+            return Ok(());
         };
-        debug_assert_eq!(next_index(self.core.applied()), self.core.log().first_index());
-        context.counters.snapshots_installed += 1;
-        self.respond_after(context, reply.after, sender, ReplicaResponse::Installed(reply.message));
+        debug_assert_eq!(next_index(core.applied()), core.log().first_index());
+        counters.snapshots_installed += 1;
+        responses.respond_after(core, links, reply.after, sender, ReplicaResponse::Installed(reply.message));
+        Ok(())
     }
+}
+
+/// Lets the verifier save the present state, if it is disputed.
+fn prepare_install(
+    machine: &Arc<ReplicaState>,
+    context: &DriverContext,
+    group: GroupId,
+    key: Key,
+    sender: ReplicaId,
+) {
+    let state = machine.clone();
+    let verifier = context.inner.verifier.clone();
+    let events = context.links.snapshot_events();
+    context.inner.local.lifecycle().spawn(async move {
+        let is_allowed =
+            verifier.prepare_install(Some(group), key, &*state, (sender.node, sender.since)).await;
+        // An error means that the driver has ended.
+        let _ = events.send(NetworkEvent::InstallPrepared(key, is_allowed));
+    });
 }
 
 /// Replaces the snapshot file of a replica, and then its state. Blocks.

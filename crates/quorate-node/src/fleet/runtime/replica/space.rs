@@ -8,19 +8,40 @@ use std::ops::Range;
 
 use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
+use quorate_host::HostDirectory;
+use quorate_log::shared::SharedLog;
 
-use super::GroupReplica;
+use super::leading::Leading;
+use super::snapshot_building::Snapshots;
+use super::{Core, is_recent};
 use crate::api::error::NotAccepted;
 use crate::api::member::NodeId;
 use crate::fleet::model::entry::{GroupProposal, LogId, ReplicaId};
 use crate::fleet::model::wire::CallOutcome;
-use crate::fleet::runtime::context::{DriverContext, Setup};
+use crate::fleet::runtime::context::DriverContext;
 use crate::fleet::runtime::links::NodeHealth;
-use crate::fleet::runtime::reclaim::StoredReplica;
+use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::checks::audit::Audited as _;
 use crate::state::records::quorums::lacks_space;
 
-impl GroupReplica {
+/// Tells which members of a group have space, as far as one replica knows. It changes nothing in that replica.
+pub(super) struct GroupSpace<'a> {
+    core: &'a Core,
+    machine: &'a ReplicaState,
+    snapshots: &'a Snapshots,
+    leading: &'a Leading,
+}
+
+impl<'a> GroupSpace<'a> {
+    pub(super) fn new(
+        core: &'a Core,
+        machine: &'a ReplicaState,
+        snapshots: &'a Snapshots,
+        leading: &'a Leading,
+    ) -> Self {
+        Self { core, machine, snapshots, leading }
+    }
+
     /// Why the memory of a voter has no room for a proposal. See [`memory`](crate::storage::memory).
     pub(super) fn memory_refusal(&self, context: &DriverContext, proposal: &[u8]) -> Option<CallOutcome> {
         let links = &context.links;
@@ -46,79 +67,34 @@ impl GroupReplica {
     /// Whether the node of another voter has reported something.
     fn has_voter_with(&self, context: &DriverContext, has: fn(NodeHealth) -> bool) -> bool {
         let membership = &self.core.effective_membership().membership;
-        let mut replicas = self.leading.peers.iter().map(|peer| &peer.replica_id);
-        replicas.any(|id| has(context.links.health(id.node)) && membership.is_voter(id))
-    }
-
-    /// The size that the state reports. Until it is loaded, that of its snapshot.
-    pub(crate) fn memory_bytes(&self) -> Option<u64> {
-        let bytes = self.machine.application().memory_bytes()?;
-        Some(if self.is_loading() && self.machine.on_disk().is_none() {
-            bytes.max(self.snapshot_file_bytes)
-        } else {
-            bytes
-        })
-    }
-
-    /// `None` while the state cannot be measured.
-    pub(crate) fn stored(&self, setup: &Setup) -> Option<StoredReplica> {
-        if self.is_loading() || self.busy_since.is_some() {
-            return None;
-        }
-        let bytes = self.snapshot_bytes().saturating_add(setup.log.bytes_of(self.key()));
-        Some(StoredReplica { key: self.key(), applied_end: self.applied_end(), bytes })
+        let mut replicas = self.leading.peer_ids();
+        replicas.any(|id| has(context.links.health(id.node)) && membership.is_voter(&id))
     }
 
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
-        if self.building.lacks_space() {
+        if self.snapshots.lacks_space() {
             return Some(context.setup.node);
         }
-        if let Some(peer) = self.leading.peers.iter().find(|peer| peer.lacks_space) {
-            return Some(peer.replica_id.node);
+        if let Some(peer) = self.leading.peer_without_space() {
+            return Some(peer.node);
         }
 
-        let mut nodes = self.leading.peers.iter().map(|peer| peer.replica_id.node);
+        let mut nodes = self.leading.peer_ids().map(|peer| peer.node);
         let full = nodes.find(|node| context.links.health(*node).is_full)?;
         self.quorum_lacks_space(context).then_some(full)
     }
 
-    /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
-    ///
-    /// Without space, it first refuses them. If the leader sends them again with the same commit index, the other followers are no
-    /// quorum, and the commands block the log. Only then do they get the reserve of the disk, which all groups share.
-    pub(super) fn has_space_for(
-        &mut self,
-        context: &DriverContext,
-        bytes: u64,
-        indexes: Range<u64>,
-        commit: Option<&LogId>,
-    ) -> bool {
-        if self.has_space(context) {
-            self.following.refused_at = None;
-            return true;
-        }
-        if indexes.start > self.core.log().next_index() {
-            // They follow entries that were refused.
-            return false;
-        }
-
-        let committed = next_index(commit);
-        let refused_before = self.following.refused_at.replace(committed);
-        let is_blocking = refused_before == Some(committed) && indexes.end > committed;
-        is_blocking && context.setup.log.has_reserve_for(bytes)
-    }
-
     /// Whether a leader has entries that it cannot commit without a follower that has refused entries for lack of space.
     pub(super) fn is_blocked_by_space(&self, context: &DriverContext) -> bool {
-        self.leading.peers.iter().any(|peer| peer.lacks_space)
+        self.leading.peer_without_space().is_some()
             && self.core.committed() < self.core.log().last()
             && self.quorum_lacks_space(context)
     }
 
     /// The log of a group whose snapshot does not fit is never purged. If it grew, it would fill the disk for all groups.
     pub(super) fn has_space(&self, context: &DriverContext) -> bool {
-        !self.building.lacks_space() && !self.machine.lacks_space() && context.setup.log.has_space()
+        !self.snapshots.lacks_space() && !self.machine.lacks_space() && context.setup.log.has_space()
     }
 
     /// Whether the voters that have responded recently can commit only with a full one.
@@ -130,7 +106,7 @@ impl GroupReplica {
     }
 
     pub(super) fn has_full_peer(&self, context: &DriverContext) -> bool {
-        self.leading.peers.iter().any(|peer| self.is_full(context, peer.replica_id))
+        self.leading.peer_ids().any(|peer| self.is_full(context, peer))
     }
 
     /// A follower is full if its node has reported that, or if it has refused entries of this group for lack of space, and has stored
@@ -141,11 +117,11 @@ impl GroupReplica {
 
     /// On a leader: whether a voter has space. `None` if it has not responded recently.
     pub(super) fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
-        if voter == self.replica_id() {
+        if voter == *self.core.id() {
             return Some(self.has_space(context));
         }
         let (_, progress) = self.core.leading()?.peers().find(|(peer, _)| **peer == voter)?;
-        self.is_recent(context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
+        is_recent(self.core, context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
     }
 
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
@@ -163,7 +139,7 @@ impl GroupReplica {
     ) -> bool {
         let membership = &self.core.effective_membership().membership;
         let is_pair =
-            |voter: &ReplicaId| *voter == asked || *voter == self.replica_id() && self.has_space(context);
+            |voter: &ReplicaId| *voter == asked || voter == self.core.id() && self.has_space(context);
         if asked == member && membership.is_quorum(Quorum::Election, is_pair) {
             return true;
         }
@@ -174,5 +150,43 @@ impl GroupReplica {
         let counts =
             |voter: &ReplicaId| linked.contains(&node_of(voter)) && self.may_have_space(context, *voter);
         counts(&asked) && counts(&member) && membership.is_quorum(Quorum::Election, counts)
+    }
+}
+
+/// The claim of a follower without space to the reserve of its disk.
+#[derive(Default)]
+pub(super) struct ReserveClaim {
+    /// The end of the leader's committed entries when this replica last refused entries. If uncommitted entries come again and the
+    /// leader has committed no more, it needs this replica.
+    refused_at: Option<u64>,
+}
+
+impl ReserveClaim {
+    /// Whether a follower stores commands that free no space. They take `bytes` bytes, and have these indexes.
+    ///
+    /// Without space, it first refuses them. If the leader sends them again with the same commit index, the other followers are no
+    /// quorum, and the commands block the log. Only then do they get the reserve of the disk, which all groups share.
+    pub(super) fn has_space_for(
+        &mut self,
+        core: &Core,
+        log: &SharedLog<HostDirectory>,
+        has_space: bool,
+        bytes: u64,
+        indexes: Range<u64>,
+        commit: Option<&LogId>,
+    ) -> bool {
+        if has_space {
+            self.refused_at = None;
+            return true;
+        }
+        if indexes.start > core.log().next_index() {
+            // They follow entries that were refused.
+            return false;
+        }
+
+        let committed = next_index(commit);
+        let refused_before = self.refused_at.replace(committed);
+        let is_blocking = refused_before == Some(committed) && indexes.end > committed;
+        is_blocking && log.has_reserve_for(bytes)
     }
 }

@@ -8,14 +8,17 @@ use quorate_core::log::next_index;
 use quorate_core::quorum::majority;
 use quorate_core::{Mode, Time};
 
-use super::GroupReplica;
 use super::calls::WAITING_MAX;
+use super::snapshot_building::BuildPhase;
+use super::{GroupReplica, is_recent};
 use crate::api::member::NodeId;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::types::{FleetStatus, GroupLoad, GroupStatus, HealthProblem};
-use crate::fleet::runtime::context::DriverContext;
+use crate::fleet::runtime::context::{DriverContext, Setup};
+use crate::fleet::runtime::reclaim::StoredReplica;
 use crate::leadership::eligibility::STALL_TIMEOUTS;
 use crate::leadership::{CatchUpSample, LagPosition};
+use crate::state::checks::audit::Audited as _;
 
 /// The commands that a replica accepts as the leader.
 #[derive(Default)]
@@ -38,6 +41,54 @@ impl WriteRate {
 }
 
 impl GroupReplica {
+    pub(crate) fn is_loading(&self) -> bool {
+        self.loading.is_pending()
+    }
+
+    pub(crate) fn has_applied(&self, index: u64) -> bool {
+        index < self.applied_end()
+    }
+
+    fn applied_end(&self) -> u64 {
+        self.loading.applied_end(&self.core, &self.machine)
+    }
+
+    /// The size of the newest snapshot, or of the state on disk.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.bytes(&self.machine)
+    }
+
+    /// The size that the state reports. Until it is loaded, that of its snapshot.
+    pub(crate) fn memory_bytes(&self) -> Option<u64> {
+        let bytes = self.machine.application().memory_bytes()?;
+        Some(if self.loading.is_pending() && self.machine.on_disk().is_none() {
+            bytes.max(self.snapshots.file_bytes())
+        } else {
+            bytes
+        })
+    }
+
+    /// `None` while the state cannot be measured.
+    pub(crate) fn stored(&self, setup: &Setup) -> Option<StoredReplica> {
+        if self.loading.is_pending() || self.job.busy_since().is_some() {
+            return None;
+        }
+        let bytes = self.snapshot_bytes().saturating_add(setup.log.bytes_of(self.key()));
+        Some(StoredReplica { key: self.key(), applied_end: self.applied_end(), bytes })
+    }
+
+    pub(crate) fn awaits_checkpoint(&self) -> bool {
+        self.snapshots.phase() == BuildPhase::Checkpoint
+    }
+
+    pub(crate) fn has_campaign_permit(&self) -> bool {
+        self.elections.has_permit()
+    }
+
+    pub(crate) fn awaits_campaign_permit(&self) -> bool {
+        self.elections.awaits_permit()
+    }
+
     /// Adds this replica to the counts, and returns what is wrong with it.
     pub(crate) fn count(
         &self,
@@ -103,7 +154,7 @@ impl GroupReplica {
     fn count_lag(&self, now: Time, status: &mut FleetStatus) {
         for (id, progress) in self.core.leading().into_iter().flat_map(|leader| leader.peers()) {
             let is_arriving = self.plan.as_ref().is_some_and(|plan| plan.is_added(id));
-            if !is_arriving && self.is_recent(now, progress.acked_time()) {
+            if !is_arriving && is_recent(&self.core, now, progress.acked_time()) {
                 let lag = self.core.log().next_index().saturating_sub(next_index(progress.matched()));
                 let greatest = status.lag_entries.entry(id.node).or_default();
                 *greatest = lag.max(*greatest);
@@ -127,13 +178,8 @@ impl GroupReplica {
         self.plan.as_ref().is_some_and(|plan| plan.is_moving)
     }
 
-    /// Whether `time` is less than one lease ago.
-    pub(super) fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
-        time.is_some_and(|time| now < time + self.core.options().lease)
-    }
-
     fn leader(&self, now: Time) -> Option<NodeId> {
-        let is_there = self.core.lease_is_valid(now) || self.is_recent(now, self.core.leader_heard());
+        let is_there = self.core.lease_is_valid(now) || is_recent(&self.core, now, self.core.leader_heard());
         let leader = self.core.leader()?;
         is_there.then_some(leader.node)
     }
@@ -147,16 +193,19 @@ impl GroupReplica {
             Some(HealthProblem::ApplyLags { entries })
         } else if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)
-        } else if self.quota_bytes() > context.setup.limits.group_bytes {
+        } else if self.snapshots.quota_bytes(&self.machine) > context.setup.limits.group_bytes {
             Some(HealthProblem::OverQuota)
-        } else if let Some(node) = self.node_without_space(context) {
+        } else if let Some(node) = self.space().node_without_space(context) {
             Some(HealthProblem::NoSpace { node })
         } else if entries >= WAITING_MAX / 2
-            || self.busy_since.is_some() && !self.is_recent(now, self.busy_since)
+            || self.job.busy_since().is_some() && !is_recent(&self.core, now, self.job.busy_since())
         {
             // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
             Some(HealthProblem::ApplyLags { entries })
-        } else if self.leading.next_wake.is_some_and(|timer| timer.is_overdue(context.inner.time.estimate()))
+        } else if self
+            .leading
+            .next_wake()
+            .is_some_and(|timer| timer.is_overdue(context.inner.time.estimate()))
         {
             Some(HealthProblem::TimersOverdue)
         } else if let Some(node) = self.members_away(context).next() {
@@ -175,7 +224,7 @@ impl GroupReplica {
         let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
         peers.filter_map(move |(id, progress)| {
             let matched = progress.matched().map(|id| id.index);
-            let lags = matched < last_index && self.is_recent(now, progress.acked_time());
+            let lags = matched < last_index && is_recent(&self.core, now, progress.acked_time());
             lags.then_some(((self.key(), id.node), CatchUpSample { last_index, matched }))
         })
     }
@@ -183,7 +232,7 @@ impl GroupReplica {
     fn is_under_replicated(&self, context: &DriverContext) -> bool {
         context.links.own_disk_hangs
             || self.members_away(context).next().is_some()
-            || self.leading.peers.iter().any(|peer| peer.lacks_space)
+            || self.leading.peer_without_space().is_some()
     }
 
     /// The members that are away, if this replica leads with a quorum. Otherwise the fault may be its own.
@@ -198,7 +247,7 @@ impl GroupReplica {
     fn members_away(&self, context: &DriverContext) -> impl Iterator<Item = NodeId> {
         let peers = self.core.leading().into_iter().flat_map(|leader| leader.peers());
         let silent = peers.filter(|(id, progress)| {
-            !self.is_recent(context.now, progress.acked_time()) || context.links.health(id.node).hangs
+            !is_recent(&self.core, context.now, progress.acked_time()) || context.links.health(id.node).hangs
         });
         let time = self.core.options().election_timeout_max.saturating_mul(STALL_TIMEOUTS);
         let stalled = self
