@@ -233,8 +233,7 @@ fn spawn_driver(
     let reclaiming = keep_reclaiming(requests.clone());
     lifecycle.spawn(async { _ = reclaiming.await });
 
-    let driver =
-        FleetDriver::new(setup.clone(), node.inner().clone(), setup.catalog.clone(), opened, received);
+    let driver = FleetDriver::new(setup.clone(), node.inner(), setup.catalog.clone(), opened, received);
     let driver = TokioRuntime::spawn(driver.run());
 
     let (is_down, down) = watch::channel(false);

@@ -20,6 +20,7 @@ use super::transfers::OutgoingSnapshot;
 use super::window::SharedWindow;
 use crate::api::builder::Builder;
 use crate::api::member::NodeId;
+use crate::cluster::local_member::LocalMember;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use crate::fleet::model::types::{Counters, GroupId, Limits};
@@ -28,15 +29,19 @@ use crate::fleet::runtime::timer_queue::TimerQueue;
 use crate::fleet::store::deduplication::NodeUsage;
 use crate::fleet::store::engine::slots::Slots;
 use crate::fleet::store::replica_state::{FrozenReplica, NewState, ReplicaState};
+use crate::leadership::links::Links as LinkProbes;
 use crate::leadership::{CatchUpRounds, LagPosition, Lasting};
-use crate::node::untyped::UntypedNode;
+use crate::proposals::Proposals;
 use crate::state::application::command::unpanicked;
 use crate::state::application::error::StateError;
 use crate::state::checks::audit::Checkpoint;
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::records::idempotency::KeyRetention;
 use crate::storage::groups_folder::GroupSnapshots;
+use crate::storage::space::Space;
 use crate::storage::spool::Spool;
+use crate::time::ClusterTime;
+use crate::verify::Verifier;
 use quorate_host::{Host, HostDirectory};
 
 /// Maximum bytes of entries in one request, and in flight from one group to one peer. An entry may exceed it.
@@ -89,7 +94,7 @@ pub(crate) struct Clocks {
 /// Everything in the driver but the replicas.
 pub(crate) struct DriverContext {
     pub(crate) setup: Setup,
-    pub(crate) inner: UntypedNode,
+    pub(crate) main: MainComponents,
     /// The time of this round. It is read after the inputs have arrived, and before the outputs leave. So a leader counts its lease from
     /// before it sent a heartbeat, and a follower refuses votes for a lease from after it received it: the leader's lease ends first.
     pub(crate) now: Time,
@@ -134,6 +139,20 @@ pub(crate) struct DriverContext {
     pub(crate) is_stalled: bool,
     /// The node is about to stop, and takes no leadership over.
     pub(crate) is_leaving: bool,
+}
+
+/// The components of the [main group](crate::main_group) that replicas use.
+pub(crate) struct MainComponents {
+    pub(crate) local: Arc<LocalMember>,
+    /// For the reports of leaders to the catalog.
+    pub(crate) proposals: Arc<Proposals>,
+    /// Saves a disputed state before a snapshot replaces it.
+    pub(crate) verifier: Arc<Verifier>,
+    /// For the memory limit of the node.
+    pub(crate) space: Arc<Space>,
+    /// Asks other nodes about their links.
+    pub(crate) link_probes: Arc<LinkProbes>,
+    pub(crate) time: Arc<ClusterTime>,
 }
 
 /// A write to the shared log that needs an action once it is durable.
@@ -283,7 +302,7 @@ impl DriverContext {
 
     /// False if a majority has outvoted the state of this replica.
     pub(crate) fn serves(&self, key: Key) -> bool {
-        self.inner.local.state().divergences.serves(key)
+        self.main.local.state().divergences.serves(key)
     }
 
     /// Runs blocking work for a replica. An error stops the replica.

@@ -44,7 +44,7 @@ use self::reconcile::CatalogWatermark;
 pub(crate) use self::reconcile::{InitialSnapshot, OpenedReplicas};
 use self::superseded::Superseded;
 use super::context::{
-    CallOrigin, DriverContext, JobResult, NO_REPLICA, Reader, Setup, Synced, UnsyncedWrite,
+    CallOrigin, DriverContext, JobResult, MainComponents, NO_REPLICA, Reader, Setup, Synced, UnsyncedWrite,
 };
 use super::links::{Links, NetworkEvent, PendingRequest};
 use super::reclaim::StoredReplica;
@@ -54,6 +54,7 @@ use super::snapshot_files::InterruptedSpace;
 use super::window::SharedWindow;
 use crate::api::error::StopReason;
 use crate::cluster::health::HealthCondition;
+use crate::cluster::peers::Peers;
 use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{Key, ProposalId, ReplicaId};
 use crate::fleet::model::reports::BalanceReport;
@@ -61,6 +62,8 @@ use crate::fleet::model::signal::Signal;
 use crate::fleet::model::types::{FleetStatus, GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall, ReplicaRequest};
 use crate::fleet::store::replica_state::EXPIRY_INTERVAL;
+use crate::leadership::Leadership;
+use crate::leadership::eligibility::Eligibility;
 use crate::leadership::eligibility::stalls::STUCK_LOG_TIMEOUTS;
 use crate::node::untyped::UntypedNode;
 use crate::state::records::raft_types::KnownMembers;
@@ -142,6 +145,11 @@ pub(crate) struct FleetDriver {
     absent: BTreeMap<Key, Absent>,
     /// The keys of `replicas` and `absent`, by group. A group has two while it replaces a replica on this node.
     keys_by_group: BTreeSet<(GroupId, Key)>,
+
+    // The components of the main group that only the driver uses. The others are in the context.
+    eligibility: Arc<Eligibility>,
+    leadership: Arc<Leadership>,
+    peers: Arc<Peers>,
 
     /// The revision of the catalog at which this node last created or deleted a replica. `None` if it was lost to damage.
     watermark: Option<CatalogWatermark>,
@@ -228,7 +236,7 @@ struct Inputs {
 impl FleetDriver {
     pub(crate) fn new(
         setup: Setup,
-        inner: UntypedNode,
+        inner: &UntypedNode,
         catalog: Arc<Catalog>,
         opened: OpenedReplicas,
         requests: mpsc::Receiver<DriverRequest>,
@@ -269,7 +277,14 @@ impl FleetDriver {
             is_stalled: false,
             is_leaving: false,
             setup,
-            inner,
+            main: MainComponents {
+                local: inner.local.clone(),
+                proposals: inner.proposals.clone(),
+                verifier: inner.verifier.clone(),
+                space: inner.space.clone(),
+                link_probes: inner.links.clone(),
+                time: inner.time.clone(),
+            },
         };
 
         let running = opened.replicas.iter().map(|(key, replica)| (replica.group, *key));
@@ -279,6 +294,9 @@ impl FleetDriver {
             replicas: opened.replicas,
             absent: opened.absent,
             keys_by_group,
+            eligibility: inner.eligibility.clone(),
+            leadership: inner.leadership.clone(),
+            peers: inner.peers.clone(),
             watermark: opened.watermark,
             orphans: opened.orphans,
             keeps_superseded: context.setup.is_returning,
@@ -310,7 +328,7 @@ impl FleetDriver {
 
     /// Runs until the node stops. If the log fails, the node stops.
     pub(crate) async fn run(mut self) {
-        let lifecycle = self.context.inner.local.lifecycle().clone();
+        let lifecycle = self.context.main.local.lifecycle().clone();
         tokio::select! {
             biased;
             _ = lifecycle.stopping() => {}
@@ -749,18 +767,18 @@ impl FleetDriver {
 
     /// Passes the verdict of the node's disk probes on to the replicas, and to the other nodes.
     fn check_disk(&mut self) {
-        let DriverContext { now, setup, inner, links, .. } = &mut self.context;
-        inner.eligibility.mark(HealthCondition::DiskFull, !setup.log.has_space());
+        let DriverContext { now, setup, links, .. } = &mut self.context;
+        self.eligibility.mark(HealthCondition::DiskFull, !setup.log.has_space());
         if self.has_log_changed || self.disk_waits_since.is_some() {
-            inner.eligibility.probes().wake();
+            self.eligibility.probes().wake();
         }
 
-        let hanging = inner.eligibility.probes().hanging();
+        let hanging = self.eligibility.probes().hanging();
         let stuck_after = setup.options.election_timeout_max.saturating_mul(STUCK_LOG_TIMEOUTS);
         let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
         let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
         links.own_disk_hangs = is_stalled || !hanging.is_empty();
-        links.own_disk_is_slow = inner.eligibility.slow_folders().iter().any(|folder| folder.path == GROUPS);
+        links.own_disk_is_slow = self.eligibility.slow_folders().iter().any(|folder| folder.path == GROUPS);
 
         if self.context.is_stalled != is_stalled {
             self.context.is_stalled = is_stalled;

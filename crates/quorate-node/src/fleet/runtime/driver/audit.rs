@@ -42,7 +42,7 @@ impl FleetDriver {
                 drop(caller.send(selected.collect()));
             }
             AuditRequest::Sideline(key, caller) => {
-                if !self.context.inner.local.state().divergences.serves(key) {
+                if !self.context.main.local.state().divergences.serves(key) {
                     self.wake(key, |replica, context| replica.step_down(context));
                 }
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));

@@ -69,7 +69,7 @@ impl FleetDriver {
         let limit = self.context.setup.options.election_timeout_max.saturating_mul(HANG_TIMEOUTS);
         let hangs =
             self.context.checkpoints.running_since.is_some_and(|since| self.context.now >= since + limit);
-        self.context.inner.eligibility.probes().report(hangs.then_some(ENGINE));
+        self.eligibility.probes().report(hangs.then_some(ENGINE));
 
         if self.context.checkpoints.is_due() {
             self.begin_checkpoint(slots);
@@ -103,7 +103,7 @@ impl FleetDriver {
                 let advice = "check its disk, and reboot the machine before you start the node again, because the system may \
                               still cache data that it has not written; the log has the newest changes";
                 let cause = format!("cannot sync the storage engine of the groups ({error}): {advice}");
-                self.context.inner.local.lifecycle().stop(StopReason::Fatal { cause });
+                self.context.main.local.lifecycle().stop(StopReason::Fatal { cause });
             }
         }
     }

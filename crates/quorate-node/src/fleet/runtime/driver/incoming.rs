@@ -177,7 +177,7 @@ impl FleetDriver {
     /// Learns which nodes have joined again under other ids, and drops the link of this node to itself when it has no use.
     pub(super) fn follow_renamed_nodes(&mut self) {
         let own = self.context.setup.node;
-        let members = self.context.inner.local.state().members();
+        let members = self.context.main.local.state().members();
         let groups = || self.keys_by_group.iter().map(|(group, _)| group);
         if self.has_local_link && groups().zip(groups().skip(1)).all(|(group, next)| group != next) {
             self.end_link(own);

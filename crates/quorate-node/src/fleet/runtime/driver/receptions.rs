@@ -100,7 +100,7 @@ impl FleetDriver {
         self.count_interrupted();
         let stream = stream.unwrap_or_else(|| {
             let installer = Arc::new(ReplicaInstaller { key, events: self.context.links.snapshot_events() });
-            let transport = self.context.inner.peers.transport();
+            let transport = self.peers.transport();
             let progress = files.progress.clone();
             StreamReceiver {
                 receiver: Arc::new(SnapshotReceiver::new(transport, installer, files)),

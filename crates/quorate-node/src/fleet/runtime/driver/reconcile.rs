@@ -130,8 +130,8 @@ impl FleetDriver {
     pub(super) fn follow_catalog(&mut self) -> Result<(), LogError> {
         let Some(changes) = self.take_catalog_changes() else { return Ok(()) };
         let node = self.context.setup.node;
-        let directory = self.context.inner.local.member().uid;
-        let members = self.context.inner.local.state().members();
+        let directory = self.context.main.local.member().uid;
+        let members = self.context.main.local.state().members();
         let is_hosted = |id| id == node || locations::directory_of(&members, id) == Some(directory);
 
         for &(group, ref plan) in &changes.plans {

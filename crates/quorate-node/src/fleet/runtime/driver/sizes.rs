@@ -23,11 +23,11 @@ impl FleetDriver {
         self.follow_key_retention();
 
         let setup = &self.context.setup;
-        let memory = &self.context.inner.space.memory;
+        let memory = &self.context.main.space.memory;
         let usage = setup.deduplication.get();
         memory.keys.record(usage.key_bytes, 0);
         memory.keys.sample_rate(self.context.key_retention.duration(), |age| {
-            let now = self.context.inner.time.estimate().unwrap_or_default();
+            let now = self.context.main.time.estimate().unwrap_or_default();
             self.replicas.values().map(|replica| replica.state().key_bytes_within(age, now)).sum()
         });
         self.context.links.own_keys_are_full = memory.keys.is_overfull();
@@ -41,7 +41,7 @@ impl FleetDriver {
 
     /// Lets the leaders of idle groups set their timers again, because a shorter retention must free their keys too.
     fn follow_key_retention(&mut self) {
-        let retention = self.context.inner.local.state().keys().retention();
+        let retention = self.context.main.local.state().keys().retention();
         if std::mem::replace(&mut self.context.key_retention, retention) != retention {
             self.wake_all(|replica, _| replica.leads());
         }

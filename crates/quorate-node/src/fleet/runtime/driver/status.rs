@@ -48,10 +48,10 @@ impl FleetDriver {
             let running = self.replicas.get(&key).map(|replica| replica.group);
             running.or_else(|| self.absent.get(&key).map(|absent| absent.group))
         };
-        let local = self.context.inner.local.clone();
+        let local = self.context.main.local.clone();
         let members = local.state().members();
         let groups = self.catalog.lock().plans.groups.len();
-        let leads_catalog = self.context.inner.leadership.confirmed(&local.metrics()) == Some(local.id());
+        let leads_catalog = self.leadership.confirmed(&local.metrics()) == Some(local.id());
         let replacement_seconds =
             if leads_catalog { self.catalog.lock().replacement_seconds() } else { BTreeMap::new() };
         let messages_sent = self.context.links.messages_sent;
@@ -110,7 +110,7 @@ impl FleetDriver {
         let lags = status.lag_entries.iter().map(|(node, entries)| (*node, *entries));
         let lag = lags.filter(|(_, entries)| *entries > 0).max_by_key(|(_, entries)| *entries);
         let totals = GroupTotals { data_bytes: status.data_bytes, lag };
-        self.context.inner.local.fleet().set_totals(totals);
+        self.context.main.local.fleet().set_totals(totals);
     }
 
     pub(super) fn stopped(&self) -> Vec<GroupId> {

@@ -22,7 +22,7 @@ impl GroupReplica {
     pub(crate) fn call(&mut self, context: &mut DriverContext, call: LeaderCall, caller: CallOrigin) {
         match call {
             LeaderCall::Propose { proposal, frees_space } => {
-                let within = wait_max(context.inner.local.timeouts().request);
+                let within = wait_max(context.main.local.timeouts().request);
                 self.propose_command(context, &proposal, frees_space, within, caller)
             }
             LeaderCall::ProposeWithin { proposal, frees_space, within } => {

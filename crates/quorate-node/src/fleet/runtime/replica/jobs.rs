@@ -101,7 +101,7 @@ impl GroupReplica {
         outcomes: Vec<(u64, CallOutcome)>,
         is_complete: bool,
     ) {
-        self.job.end_apply(&mut self.core, &context.inner.local, context.now, last, is_complete);
+        self.job.end_apply(&mut self.core, &context.main.local, context.now, last, is_complete);
         if !outcomes.is_empty() {
             self.snapshots.compact_if_short_of_space(&mut self.core, &self.machine, &context.setup);
             self.snapshots.request_first_marker(&mut self.core, &self.machine);

@@ -105,12 +105,12 @@ impl Moves {
             return;
         }
         let within = core.options().election_timeout_max;
-        let inner = context.inner.clone();
+        let proposals = context.main.proposals.clone();
         self.report_at = context.now + within;
 
         let Ok(command) = LogCommand::of::<CatalogMachine<()>>(&change, false) else { return };
-        context.inner.local.lifecycle().spawn(async move {
-            if let Err(error) = inner.propose(command, None, within).await {
+        context.main.local.lifecycle().spawn(async move {
+            if let Err(error) = proposals.propose(command, None, within).await {
                 tracing::debug!(%error, ?change, "cannot report to the catalog; trying again");
             }
         });

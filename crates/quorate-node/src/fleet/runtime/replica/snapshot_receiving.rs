@@ -176,9 +176,9 @@ fn prepare_install(
     sender: ReplicaId,
 ) {
     let state = machine.clone();
-    let verifier = context.inner.verifier.clone();
+    let verifier = context.main.verifier.clone();
     let events = context.links.snapshot_events();
-    context.inner.local.lifecycle().spawn(async move {
+    context.main.local.lifecycle().spawn(async move {
         let is_allowed =
             verifier.prepare_install(Some(group), key, &*state, (sender.node, sender.since)).await;
         // An error means that the driver has ended.

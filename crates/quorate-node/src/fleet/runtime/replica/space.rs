@@ -56,7 +56,7 @@ impl<'a> GroupSpace<'a> {
 
         command.keyed()?;
         let may_grow = !links.own_keys_are_full && !self.has_voter_with(context, |it| it.are_keys_full);
-        let node_bytes_max = context.inner.space.memory.keys.bytes_max();
+        let node_bytes_max = context.main.space.memory.keys.bytes_max();
         match self.machine.check_key_room(&command, node_bytes_max, may_grow) {
             Ok(()) => None,
             Err(NotAccepted::KeysFull { retry_after }) => Some(CallOutcome::KeysFull { retry_after }),
@@ -146,7 +146,7 @@ impl<'a> GroupSpace<'a> {
 
         let node_of = |voter: &ReplicaId| context.links.hosting_node(voter.node);
         let nodes = membership.voters().iter().map(node_of).collect();
-        let linked = context.inner.links.poll_linked_with_space(node_of(&asked), &nodes);
+        let linked = context.main.link_probes.poll_linked_with_space(node_of(&asked), &nodes);
         let counts =
             |voter: &ReplicaId| linked.contains(&node_of(voter)) && self.may_have_space(context, *voter);
         counts(&asked) && counts(&member) && membership.is_quorum(Quorum::Election, counts)

@@ -202,10 +202,7 @@ impl GroupReplica {
         {
             // The backlog is at least half of that at which a leader refuses commands, or one job of the state machine has lasted a lease.
             Some(HealthProblem::ApplyLags { entries })
-        } else if self
-            .leading
-            .next_wake()
-            .is_some_and(|timer| timer.is_overdue(context.inner.time.estimate()))
+        } else if self.leading.next_wake().is_some_and(|timer| timer.is_overdue(context.main.time.estimate()))
         {
             Some(HealthProblem::TimersOverdue)
         } else if let Some(node) = self.members_away(context).next() {
