@@ -114,7 +114,7 @@ pub(crate) struct GroupReplica {
     /// It outlasts a leadership. Otherwise, voters with the same problem would pass the leadership around without a pause.
     withholding: Option<Box<Withholding>>,
 
-    following: FollowerEnd,
+    coalescing: FollowerEnd,
     takeover: Takeover,
     reserve: ReserveClaim,
 
@@ -177,7 +177,7 @@ impl GroupReplica {
         context: &mut DriverContext,
         step: impl FnOnce(&mut Self, &mut DriverContext) -> T,
     ) -> T {
-        self.following.replay_heartbeat(&mut self.core, &context.links);
+        self.coalescing.replay_heartbeat(&mut self.core, &context.links);
         self.leading.replay_acknowledgements(&mut self.core, &mut context.links, context.now);
         let leader_before = self.core.leader_id().copied();
 
@@ -242,7 +242,7 @@ impl GroupReplica {
         // A leader without peers has no deadline of its own.
         let awaits_report = self.leads() && self.has_plan_work() && self.moves.report_at() > context.now;
         // Neither has a follower that stands aside.
-        let decides_again = self.is_steering() && !self.following.is_coalesced();
+        let decides_again = self.is_steering() && !self.coalescing.is_coalesced();
         let timers = [
             deadline,
             decides_again.then(|| context.now + self.core.options().heartbeat_interval),
@@ -263,7 +263,7 @@ impl GroupReplica {
     /// Whether this replica needs no timer: coalesced heartbeats maintain the lease, and no other work depends on the time.
     fn is_quiesced(&self, context: &mut DriverContext) -> bool {
         if !self.leads() {
-            return self.following.is_coalesced();
+            return self.coalescing.is_coalesced();
         }
 
         self.leading.needs_no_heartbeats(&self.core, &mut context.links)
@@ -281,7 +281,7 @@ impl GroupReplica {
         self.takeover.try_take_over(&mut self.core, &context.setup.host, now, self.loading.is_pending());
 
         // A coalesced follower needs no election timer. The driver wakes it when its leader stops coalescing, or the stream ends.
-        if !self.following.is_coalesced() && self.deadline().is_some_and(|deadline| deadline <= now) {
+        if !self.coalescing.is_coalesced() && self.deadline().is_some_and(|deadline| deadline <= now) {
             self.core.timeout(now, context.setup.host.random());
             // The commit index normally travels with the next entries. None came before the timer, so send it separately.
             self.core.pass_commit_on();
@@ -343,7 +343,7 @@ impl GroupReplica {
 
         self.check_core();
         // Rules 2 and 5 of `heartbeats.rs`.
-        self.following.leave_if_vote_changed(&self.core, &mut context.links);
+        self.coalescing.leave_if_vote_changed(&self.core, &mut context.links);
         self.leading.update_peers(&self.core, &mut context.links);
     }
 
@@ -388,7 +388,7 @@ impl GroupReplica {
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
     pub(crate) fn end(mut self: Box<Self>, context: &mut DriverContext) {
         self.end_leadership(context);
-        self.following.leave(&mut context.links, self.core.id().since);
+        self.coalescing.leave(&mut context.links, self.core.id().since);
         self.responses.refuse_all(&mut context.links);
         if let Some(sender) = self.receiving.sender() {
             context.links.respond_to(sender, ReplicaResponse::Refused);
@@ -423,7 +423,7 @@ impl GroupReplica {
             let is_vacant = self.proposers.is_empty() && self.reads.is_empty();
             assert!(is_vacant, "R2: nothing waits for a replica that does not lead");
         }
-        self.following.check(&self.core);
+        self.coalescing.check(&self.core);
         self.check_jobs();
     }
 
@@ -442,49 +442,6 @@ impl GroupReplica {
         let has_file = self.receiving.has_file();
         assert!(has_file || !self.core.ready().install, "R8: the snapshot to install was received");
         assert!(!(is_installing && is_building), "R8: only one job replaces the snapshot file");
-    }
-}
-
-/// What [`steering`] reads from the parts.
-impl GroupReplica {
-    fn has_space(&self, context: &DriverContext) -> bool {
-        self.space().has_space(context)
-    }
-
-    fn has_full_peer(&self, context: &DriverContext) -> bool {
-        self.space().has_full_peer(context)
-    }
-
-    fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
-        self.space().quorum_lacks_space(context)
-    }
-
-    fn is_full(&self, context: &DriverContext, voter: ReplicaId) -> bool {
-        self.space().is_full(context, voter)
-    }
-
-    fn may_have_space(&self, context: &DriverContext, voter: ReplicaId) -> bool {
-        self.space().may_have_space(context, voter)
-    }
-
-    fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
-        self.space().voter_has_space(context, voter)
-    }
-
-    fn forms_quorum_with_space(&self, context: &DriverContext, asked: ReplicaId, member: ReplicaId) -> bool {
-        self.space().forms_quorum_with_space(context, asked, member)
-    }
-
-    fn apply_stalls_for(&self, now: Time, timeouts: u32) -> bool {
-        self.job.stalls_for(&self.core, now, timeouts)
-    }
-
-    fn is_ready(&self, context: &DriverContext, voter: ReplicaId) -> bool {
-        moves::is_ready(&self.core, &context.links, context.now, voter)
-    }
-
-    fn is_recent(&self, now: Time, time: Option<Time>) -> bool {
-        is_recent(&self.core, now, time)
     }
 }
 

@@ -122,11 +122,11 @@ impl LeaderEnd {
 /// A follower's record of whether it is in the coalesced set of a stream from its leader.
 #[derive(Default)]
 pub(super) struct FollowerEnd {
-    pub(super) coalesced: Option<Coalesced>,
+    coalesced: Option<Coalesced>,
 }
 
 /// A follower's membership in the coalesced set of a stream, for the leader with this vote.
-pub(super) struct Coalesced {
+struct Coalesced {
     stream: StreamId,
     vote: Vote,
     /// The arrival time of the last heartbeat that was passed to the core.

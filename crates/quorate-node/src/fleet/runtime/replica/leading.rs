@@ -24,14 +24,14 @@ use crate::fleet::runtime::transfers::OutgoingSnapshot;
 #[derive(Default)]
 pub(super) struct Leading {
     /// The other members.
-    pub(super) peers: Vec<Follower>,
+    peers: Vec<Follower>,
     /// The group's entry in the node's timer queue.
     next_wake: Option<GroupTimer>,
 }
 
 /// Another member, as its leader sees it.
-pub(super) struct Follower {
-    pub(super) replica_id: ReplicaId,
+struct Follower {
+    replica_id: ReplicaId,
     heartbeats: LeaderEnd,
     /// Its link has ended since the last step.
     has_lost_link: bool,
@@ -41,7 +41,7 @@ pub(super) struct Follower {
     lacks_space: bool,
     refusals: u32,
     /// When it has last declined a leadership transfer.
-    pub(super) declined: Option<Time>,
+    declined: Option<Time>,
     snapshot_transfer: Option<Box<SnapshotTransfer>>,
 }
 
@@ -265,6 +265,18 @@ impl Leading {
         }
     }
 
+    /// When a peer has last declined a leadership transfer.
+    pub(super) fn declined(&self, replica_id: ReplicaId) -> Option<Time> {
+        self.peers.iter().find(|peer| peer.replica_id == replica_id)?.declined
+    }
+
+    /// Returns false if the replica is no peer.
+    pub(super) fn note_declined(&mut self, now: Time, replica_id: ReplicaId) -> bool {
+        let Some(peer) = self.peer(replica_id) else { return false };
+        peer.declined = Some(now);
+        true
+    }
+
     // --- Snapshots.
 
     pub(super) fn begin_snapshot_transfer(
@@ -335,7 +347,7 @@ impl Leading {
         }
     }
 
-    pub(super) fn peer(&mut self, replica_id: ReplicaId) -> Option<&mut Follower> {
+    fn peer(&mut self, replica_id: ReplicaId) -> Option<&mut Follower> {
         self.peers.iter_mut().find(|peer| peer.replica_id == replica_id)
     }
 }

@@ -29,7 +29,7 @@ impl GroupReplica {
     /// Sends the requests that are ready, with at most one append for each peer.
     pub(super) fn send_requests(&mut self, context: &mut DriverContext) {
         let now = context.now;
-        let is_coalesced = self.following.is_coalesced();
+        let is_coalesced = self.coalescing.is_coalesced();
         self.elections.campaign(
             &mut self.core,
             &mut context.links,
@@ -314,7 +314,7 @@ impl GroupReplica {
     ) {
         let reply = self.core.append(context.now, heartbeat).reply;
         if matches!(reply.message, AppendReply::Success(_)) && reply.after <= self.core.flushed_seq() {
-            self.following.join(&self.core, &mut context.links, context.now, requester.stream);
+            self.coalescing.join(&self.core, &mut context.links, context.now, requester.stream);
             self.elections.end_campaign();
             context.links.respond_to(requester, ReplicaResponse::Coalesced);
         } else {
@@ -435,7 +435,7 @@ impl GroupReplica {
     pub(crate) fn may_send_to(&self, links: &Links, node: NodeId) -> bool {
         let members = &self.core.effective_membership().membership;
         let mut replica_ids = members.configs().iter().flatten().chain(members.learners());
-        !self.following.is_coalesced()
+        !self.coalescing.is_coalesced()
             && replica_ids.any(|replica_id| links.hosting_node(replica_id.node) == node)
     }
 
@@ -449,7 +449,7 @@ impl GroupReplica {
 
     /// See [`FollowerEnd::lose_stream`](super::heartbeats::FollowerEnd::lose_stream).
     pub(crate) fn lose_stream(&mut self, stream: StreamId, heard: Time) -> bool {
-        self.following.lose_stream(stream, heard)
+        self.coalescing.lose_stream(stream, heard)
     }
 
     pub(crate) fn follower_stopped_coalescing(&mut self, links: &Links, host: NodeId, key: Key) {
@@ -457,6 +457,6 @@ impl GroupReplica {
     }
 
     pub(crate) fn leader_stopped_coalescing(&mut self, stream: StreamId, leader: Key) {
-        self.following.leader_stopped_coalescing(stream, leader);
+        self.coalescing.leader_stopped_coalescing(stream, leader);
     }
 }

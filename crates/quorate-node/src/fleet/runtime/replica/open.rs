@@ -221,7 +221,7 @@ impl GroupReplica {
             proposers: Proposers::default(),
             reads: UnconfirmedReads::default(),
             withholding: None,
-            following: FollowerEnd::default(),
+            coalescing: FollowerEnd::default(),
             takeover: Takeover::default(),
             reserve: ReserveClaim::default(),
             steering: None,

@@ -10,7 +10,8 @@ use quorate_core::Time;
 use quorate_core::log::next_index;
 use quorate_core::quorum::Quorum;
 
-use super::GroupReplica;
+use super::moves::is_ready;
+use super::{GroupReplica, is_recent};
 use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::runtime::context::DriverContext;
 use crate::leadership::eligibility::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
@@ -42,7 +43,7 @@ impl GroupReplica {
     pub(super) fn steer(&mut self, context: &DriverContext) {
         if self.leads() {
             let has_rival = self.preferred().is_some_and(|preferred| preferred != self.replica_id());
-            if has_rival || self.is_steering() || context.is_stalled || self.has_full_peer(context) {
+            if has_rival || self.is_steering() || context.is_stalled || self.space().has_full_peer(context) {
                 self.steer_leader(context);
             }
         } else if self.is_steering() || self.deadline().is_some_and(|deadline| deadline <= context.now) {
@@ -96,9 +97,8 @@ impl GroupReplica {
     /// A voter has declined a transfer. The leader goes on at once, before its followers elect another one.
     pub(super) fn note_declined(&mut self, now: Time, voter: ReplicaId) {
         if self.core.leading().is_some_and(|leader| leader.transferring_to() == Some(&voter))
-            && let Some(peer) = self.leading.peer(voter)
+            && self.leading.note_declined(now, voter)
         {
-            peer.declined = Some(now);
             self.core.abandon_transfer(now);
         }
     }
@@ -151,7 +151,7 @@ impl GroupReplica {
 
         let now = context.now;
         let steering = self.steering.get_or_insert_default();
-        if self.core.has_live_leader(now) || self.following.coalesced.is_some() {
+        if self.core.has_live_leader(now) || self.coalescing.is_coalesced() {
             steering.leaderless_since = None;
             steering.resigned_for = None;
         } else {
@@ -191,24 +191,23 @@ impl GroupReplica {
         // A verification has outvoted a state that does not serve, so its responses may be wrong.
         if context.is_stalled
             || !context.serves(self.key())
-            || self.apply_stalls_for(context.now, stall_timeouts)
+            || self.job.stalls_for(&self.core, context.now, stall_timeouts)
         {
             return Fitness::UNFIT;
         }
-        let service = if self.has_space(context) { Service::Writes } else { Service::Reads };
+        let service = if self.space().has_space(context) { Service::Writes } else { Service::Reads };
         Fitness { service, priority: u8::from(self.preferred() == Some(self.replica_id())), ..HEALTHY }
     }
 
     /// The same for another voter, as far as this leader knows.
     fn health_of(&self, context: &DriverContext, voter: ReplicaId) -> Fitness {
         let memory = self.core.options().election_timeout_max.saturating_mul(DECLINED_TIMEOUTS);
-        let declined =
-            self.leading.peers.iter().find(|peer| peer.replica_id == voter).and_then(|peer| peer.declined);
+        let declined = self.leading.declined(voter);
         if context.links.health(voter.node).hangs || declined.is_some_and(|at| context.now < at + memory) {
             return Fitness::UNFIT;
         }
         Fitness {
-            service: if self.is_full(context, voter) { Service::Reads } else { Service::Writes },
+            service: if self.space().is_full(context, voter) { Service::Reads } else { Service::Writes },
             is_quick: context.links.can_lead(voter.node),
             priority: u8::from(self.preferred() == Some(voter)),
             ..HEALTHY
@@ -238,14 +237,16 @@ impl GroupReplica {
         let elects = |counts: &dyn Fn(ReplicaId) -> bool| {
             membership.is_quorum(Quorum::Election, |it| votes(it) && counts(*it))
         };
-        let best_links =
-            Service::of_links(elects(&|_| true), elects(&|voter| self.may_have_space(context, voter)));
+        let best_links = Service::of_links(
+            elects(&|_| true),
+            elects(&|voter| self.space().may_have_space(context, voter)),
+        );
         let successor_links = match context.is_stalled {
             // Nothing is lost if the presumption is wrong.
             true => best_links,
             false => Service::of_links(
-                elects(&|voter| self.voter_has_space(context, voter).is_some()),
-                elects(&|voter| self.voter_has_space(context, voter) == Some(true)),
+                elects(&|voter| self.space().voter_has_space(context, voter).is_some()),
+                elects(&|voter| self.space().voter_has_space(context, voter) == Some(true)),
             ),
         };
 
@@ -253,7 +254,7 @@ impl GroupReplica {
             elected: leader.since(),
             hold: self.steering.as_ref().map_or_else(Hold::default, |steering| steering.hold),
             health: self.health(context, APPLY_STALL_TIMEOUTS),
-            links: if self.quorum_lacks_space(context) { Service::Reads } else { Service::Writes },
+            links: if self.space().quorum_lacks_space(context) { Service::Reads } else { Service::Writes },
             successor_links,
             best_links,
             is_settled: leader.transferring_to().is_none()
@@ -270,7 +271,7 @@ impl GroupReplica {
             } else if context.links.is_unreachable(id.node) {
                 // A neighbour that has its entries can win, and passes them on.
                 Position::Apart
-            } else if !self.is_ready(context, id) {
+            } else if !is_ready(&self.core, &context.links, context.now, id) {
                 Position::Lagging
             } else if has_confirmed && !self.core.is_changing() {
                 Position::Confirmed
@@ -282,7 +283,7 @@ impl GroupReplica {
                 health: self.health_of(context, id),
                 reported: Fitness::UNFIT,
                 reported_since: None,
-                responds: self.is_recent(context.now, progress.acked_time()),
+                responds: is_recent(&self.core, context.now, progress.acked_time()),
                 position,
                 log_end,
             });
@@ -318,8 +319,9 @@ impl GroupReplica {
         if voter.position == Position::Apart {
             let mut unfit =
                 view.voters.iter().filter(|other| other.responds && other.health == Fitness::UNFIT);
-            let vouches =
-                |other: &Successor<ReplicaId>| self.forms_quorum_with_space(context, other.id, voter.id);
+            let vouches = |other: &Successor<ReplicaId>| {
+                self.space().forms_quorum_with_space(context, other.id, voter.id)
+            };
             return if view.fitness().service < Service::Writes && unfit.any(vouches) {
                 Service::Writes
             } else {
@@ -328,15 +330,15 @@ impl GroupReplica {
         }
 
         // Without a quorum with space, a preferred voter would hand back, again and again. A voter out of reach may be full too.
-        let is_in_doubt =
-            self.has_full_peer(context) || view.voters.iter().any(|it| it.position == Position::Apart);
+        let is_in_doubt = self.space().has_full_peer(context)
+            || view.voters.iter().any(|it| it.position == Position::Apart);
         let presumed = match view.health.service < Service::Writes || !is_in_doubt {
             true => view.successor_links,
             false => Service::Nothing,
         };
         if presumed < Service::Writes
             && voter.responds
-            && self.forms_quorum_with_space(context, voter.id, voter.id)
+            && self.space().forms_quorum_with_space(context, voter.id, voter.id)
         {
             return Service::Writes;
         }
