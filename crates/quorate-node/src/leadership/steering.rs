@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::watch;
 use quorate_core::log::next_index;
@@ -27,7 +28,7 @@ use crate::leadership::situation::{Observer, ReplicaFacts};
 use quorate_host::Host;
 
 /// Interval between two decisions, unless a report arrives earlier. Writes can fail until an unfit leader has given way.
-const INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(50);
 
 /// A request to give way.
 pub(super) struct Order {
@@ -65,7 +66,7 @@ pub(crate) struct Steering {
 
 /// What the task remembers from one decision to the next.
 #[derive(Default)]
-pub(crate) struct Memory {
+struct Memory {
     hold: Hold,
     /// The mark of a leader, with its term.
     mark: Option<(u64, Mark)>,

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate::storage::RaftLogReader as _;
+use quorate::type_config::alias::LeaderIdOf;
+use quorate_core::Supply;
 use quorate_core::message::{DonorLog, EntryIds, FetchRequest};
-use quorate_core::{FetchRefusal, Supply};
 use quorate_log::Codec as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -22,7 +23,7 @@ use crate::leadership::steering::Steering;
 use crate::repair::state_refill::StateRepair;
 use crate::state::application::command::{decode, encode};
 use crate::state::records::old_formats::EntryCodec;
-use crate::state::records::raft_types::{LogId, SnapshotOf, Vote};
+use crate::state::records::raft_types::{LogId, NodeConfig, SnapshotOf, Vote};
 use crate::state::replicated::apply::LogReader;
 use crate::state::replicated::snapshots::SnapshotFile;
 use crate::storage::space::Space;
@@ -137,15 +138,15 @@ impl LogFetch {
         Err(cause)
     }
 
-    async fn append(&self, donor: &DonorLog<LeaderId>, entries: &[Bytes]) -> Result<(), String> {
+    async fn append(
+        &self,
+        donor: &DonorLog<LeaderIdOf<NodeConfig>>,
+        entries: &[Bytes],
+    ) -> Result<(), String> {
         let entries: Result<Vec<_>, _> = entries.iter().map(EntryCodec::decode_shared).collect();
         let entries = entries.map_err(|error| format!("cannot decode an entry: {error}"))?;
         let _arriving = self.space.arrive(&entries).await;
-        match self.local.raft().append_fetched(donor, entries).await {
-            // The next request describes the present log.
-            Ok(()) => Ok(()),
-            Err(refusal) => Err(FetchRefusal::reason(refusal).to_owned()),
-        }
+        self.local.raft().append_fetched(donor, entries).await.map_err(|refusal| refusal.reason().to_owned())
     }
 
     async fn install(
@@ -207,5 +208,3 @@ impl LogFetch {
         })
     }
 }
-
-type LeaderId = quorate::type_config::alias::LeaderIdOf<crate::state::records::raft_types::NodeConfig>;

@@ -234,7 +234,7 @@ fn silent_member_alarm(group: &MainGroup, id: NodeId) -> Alarm {
     } else if is_running {
         "it runs and reaches other voters, so check the network between the two"
     } else {
-        "start it again, or check its network; replace it only if its data is lost"
+        "start it again, or check the network"
     };
     Alarm {
         kind: AlarmKind::SilentMember,

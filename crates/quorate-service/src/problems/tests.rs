@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const SILENT: &str = "node 2 does not respond to the leader; start it again, or check its network; replace it only if its data is lost";
+const SILENT: &str = "node 2 does not respond to the leader; start it again, or check the network";
 const ILL: &str = "group 1 is unhealthy, and others may be: the status lists them with their causes";
 
 /// Three members, as JSON. Node 1 leads.

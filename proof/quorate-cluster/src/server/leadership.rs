@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde_json::Value;
+
 use crate::acts::{Act, Verb};
 use crate::progress::{COMMIT_TIMEOUTS, STAY_TIMEOUTS};
 use crate::promise::{Trouble, fail};
@@ -44,9 +46,12 @@ impl World {
         let output = self.command(&["status"], &[number])?.output;
         self.haste = haste;
 
+        let Ok(status) = serde_json::from_str::<Value>(&output) else { return Ok(()) };
+        let problems = status.get("problems").and_then(Value::as_array).into_iter().flatten();
+        let texts = problems.filter_map(|problem| problem.get("text")?.as_str());
+
         let ids = Vec::from_iter(working.iter().map(|number| self.machine(*number).id.to_string()));
-        for line in output.lines().filter(|line| line.contains("replace it") || line.contains("replace them"))
-        {
+        for line in texts.filter(|text| text.contains("replace it") || text.contains("replace them")) {
             // The advice follows the ids of the members that do not respond.
             let subject = line.split(" not respond").next().unwrap_or_default();
             let subject = subject.rsplit([':', ';']).next().unwrap_or_default();

@@ -241,7 +241,7 @@ impl GroupReplica {
         let deadline = if self.is_quiesced(context) { None } else { self.deadline() };
         // A leader without peers has no deadline of its own.
         let awaits_report = self.leads() && self.has_plan_work() && self.moves.report_at() > context.now;
-        // Neither has a follower that stands aside.
+        // The core has no timer for a follower that stands aside.
         let decides_again = self.is_steering() && !self.coalescing.is_coalesced();
         let timers = [
             deadline,
