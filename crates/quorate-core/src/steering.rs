@@ -20,6 +20,11 @@ impl<L: RaftLeaderId> Replica<L> {
         self.stands_aside = stands_aside;
     }
 
+    /// See [`stand_aside`](Self::stand_aside).
+    pub fn stands_aside(&self) -> bool {
+        self.stands_aside
+    }
+
     /// Stops leading without a successor, and [stands aside](Self::stand_aside). Does nothing unless this node leads.
     ///
     /// This is for a leader whose entries do not reach the voter that should lead, so that a [`transfer`](Self::transfer) would fail.

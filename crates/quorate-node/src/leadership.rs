@@ -73,6 +73,8 @@ pub(crate) struct Leadership {
     catch_up: Mutex<CatchUpRounds<NodeId>>,
     /// The term of the first leader that this node knew.
     first_term: OnceLock<u64>,
+    /// The term of the last leader that has announced a transfer to this node.
+    transfer_term: AtomicU64,
     retries: AtomicU64,
     /// Maximum number of entries that a member may lack to count as caught up.
     lag_max: u64,
@@ -89,6 +91,7 @@ impl Leadership {
             since: Mutex::new(Instant::now()),
             contact: Contact::default(),
             first_term: OnceLock::new(),
+            transfer_term: AtomicU64::new(0),
             retries: AtomicU64::new(0),
             lag_max,
         }
@@ -144,6 +147,16 @@ impl Leadership {
     /// Records a request of the leader with this vote.
     pub(crate) fn heard(&self, vote: &Vote) {
         self.contact.heard(vote);
+    }
+
+    /// Records that the leader with this vote transfers its leadership.
+    pub(crate) fn heard_transfer(&self, vote: &Vote) {
+        self.transfer_term.fetch_max(vote.leader_id.term, Ordering::Relaxed);
+    }
+
+    /// Whether this node has heard of a transfer in the term before this one.
+    pub(crate) fn follows_transfer(&self, term: u64) -> bool {
+        term > 1 && self.transfer_term.load(Ordering::Relaxed) == term - 1
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Leader>> {

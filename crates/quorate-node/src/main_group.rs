@@ -243,6 +243,7 @@ impl MainGroup {
         let fetch = LogFetch {
             local: local.clone(),
             peers: peers.clone(),
+            eligibility: eligibility.clone(),
             steering: steering.clone(),
             space: space.clone(),
             state_repair: state_repair.clone(),

@@ -47,7 +47,7 @@ fn fail_over_to_lagging_voter(cluster: &mut TestCluster<Words>, missed: usize) -
         let began = Instant::now();
         (node.propose("after".to_owned()).await.unwrap(), began.elapsed())
     });
-    assert_eq!(count as usize, missed + 2);
+    assert_eq!(count, missed + 2);
     (term(cluster, 2) - before, pause)
 }
 

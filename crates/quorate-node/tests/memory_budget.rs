@@ -269,6 +269,8 @@ fn a_voter_with_less_memory_stops_new_keys() {
         assert!(cluster.send(None, Command::Add(1)).is_ok());
 
         cluster.set_retention(5 * SECOND).unwrap();
+        // The voter has to free its keys, and to tell the leader.
+        cluster.pass(1);
         assert_eq!(cluster.send_keys(300..460), 160);
     }
 }

@@ -53,6 +53,7 @@ impl<'a> Reports<'a> {
         let mut alarms = Vec::from_iter(
             self.nodes.iter().flat_map(|node| node.alarms.iter().map(|alarm| (node.id, alarm))),
         );
+        alarms.retain(|(node, alarm)| !self.is_of_deposed_leader(*node, alarm));
         let has_lasted = self.groups.is_some() && take(&mut alarms, |_, kind| kind == AlarmKind::IllGroups);
 
         let mut problems = Vec::from_iter(self.silent_members(&mut alarms, has_lasted));
@@ -64,6 +65,13 @@ impl<'a> Reports<'a> {
         problems.extend(self.groups.into_iter().flat_map(|groups| other_groups(groups, has_lasted)));
         problems.sort_by_key(|problem| !problem.is_fault);
         problems
+    }
+
+    /// A leader that was cut off still misses the members that have elected another one.
+    fn is_of_deposed_leader(&self, id: NodeId, alarm: &Alarm) -> bool {
+        let newest = self.nodes.iter().filter(|node| node.role == Role::Leader).map(|node| node.term).max();
+        matches!(alarm.kind, AlarmKind::SilentMember | AlarmKind::NoSuccessor | AlarmKind::LostMajority)
+            && self.nodes.iter().any(|node| node.id == id && Some(node.term) < newest)
     }
 
     /// `has_lasted` tells whether groups have been unhealthy for long enough to raise an alarm.

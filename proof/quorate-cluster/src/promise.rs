@@ -51,7 +51,7 @@ pub(crate) enum Promise {
     Ends,
     /// Servers and services on a half-broken network: writes to a node fail for 20 T and no disk is full, but `/readyz` or `status --check`
     /// passes, or neither the node nor a leader has an alarm. If a link or the disk of the node is faulty, the alarm must name a faulty
-    /// node or the disk. Or `status` advises replacing a node of a working quorum.
+    /// node or the disk. Or `status` denies the commits of a working quorum, or advises starting or replacing one of its nodes.
     ///
     /// Fleet: a group that `Commits` does not cover commits no such write for 20 s, and no healthy voter reports a health problem.
     Explains,

@@ -63,6 +63,12 @@ impl Cluster {
         steps
     }
 
+    /// The hold time of a leader after it has tried to give way.
+    pub(crate) fn hold_after(&self, world: &World, clock: &Clock, leader: Id, successor: Id) -> Hold {
+        let reported: Vec<Fitness> = world.ids().map(|id| self.reported(world, id)).collect();
+        self.leader_view(world, clock, leader, &reported).hold_after(successor, clock.now, TIMEOUT)
+    }
+
     pub(crate) fn after(mut self, world: &World, step: Step) -> Self {
         match step {
             Step::Transfer { to, .. } if self.wins(world, to) => self.led_by(world, to),
@@ -158,7 +164,23 @@ impl Cluster {
     }
 
     fn candidate_links(&self, world: &World, candidate: Id) -> Service {
+        let has_greater_log = |id: Id| self.logs[id] > self.logs[candidate];
+        let has_donor = world.ids().any(|id| has_greater_log(id) && self.is_donor_for(world, id, candidate));
+        let has_leader = self.confirmed_leader(world).is_some_and(|leader| world.hear(leader, candidate));
+        let grants = |id: Id| {
+            world.are_linked(candidate, id)
+                && world.voters[id].votes()
+                && (has_leader || has_donor || !has_greater_log(id))
+        };
+        if !world.is_quorum(grants) {
+            return Service::Nothing;
+        }
         world.service(|id| self.supplies(world, candidate, id) && world.voters[id].votes())
+    }
+
+    fn is_donor_for(&self, world: &World, donor: Id, voter: Id) -> bool {
+        let has_entries = self.far_behind != Some(voter) || world.voters[donor].helps_far_behind();
+        world.voters[donor].votes() && world.are_linked(voter, donor) && has_entries
     }
 
     fn leader_view(&self, world: &World, clock: &Clock, leader: Id, reported: &[Fitness]) -> LeaderView<Id> {
@@ -207,7 +229,7 @@ impl Cluster {
             fitness: reported[id],
             log: self.logs[id],
             reaches_quorum: self.candidate_links(world, id) > Service::Nothing,
-            is_donor: world.voters[id].votes() && world.are_linked(own, id),
+            is_donor: self.is_donor_for(world, id, own),
         };
 
         let voter = world.voters[own];

@@ -91,8 +91,8 @@ impl Script {
         };
         writeln!(trace, "{:>3}: {text}", self.clock.now.0.as_secs()).unwrap();
 
-        if let Step::Transfer { from, .. } | Step::Resign { from, .. } = step {
-            self.clock.holds[from].record_attempt(self.clock.now, TIMEOUT);
+        if let Step::Transfer { from, to } | Step::Resign { from, to } = step {
+            self.clock.holds[from] = self.cluster.hold_after(&self.world, &self.clock, from, to);
         }
         if next.leader != self.cluster.leader {
             self.clock.changed = self.clock.now;

@@ -192,5 +192,5 @@ fn steps(world: &World, cluster: &Cluster) -> Vec<Step> {
         let clock = Clock { now: Time(TIMEOUT * timeouts), changed: Time::ZERO, holds: Default::default() };
         cluster.steps(world, &clock)
     };
-    [4, 8].into_iter().map(at).find(|steps| !steps.is_empty()).unwrap_or_default()
+    [4, 20].into_iter().map(at).find(|steps| !steps.is_empty()).unwrap_or_default()
 }

@@ -84,6 +84,9 @@ pub(crate) enum EventKind {
     Elected {
         member: NodeId,
         term: u64,
+        /// Whether the leader of the term before has announced a transfer to the node that records this.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_transfer: bool,
     },
     /// The node that records this has tried to give its leadership of this term away.
     GaveWay {

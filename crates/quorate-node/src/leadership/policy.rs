@@ -2,7 +2,7 @@
 //!
 //! Raft elects any voter with an up-to-date log, even one whose disk is full. So each voter has a [`Fitness`], and two rules apply:
 //!
-//! 1. **A leader gives way to a fitter voter.** It transfers its leadership if it can bring that voter up to date. Otherwise it resigns,
+//! 1. **A leader gives way to a fitter voter.** It transfers its leadership if that voter can take over at once. Otherwise it resigns,
 //!    but not for the sake of a priority. After each attempt, it stays for the [`Hold`] time.
 //! 2. **Any other voter stands for election, unless it knows a voter that would serve better.** It first fetches the greatest log among
 //!    its neighbours. So leadership never moves only in order to move entries.
@@ -25,8 +25,8 @@ const HOLD_TIMEOUTS: u32 = 4;
 const HOLD_DOUBLINGS_MAX: u32 = 6;
 
 /// Election timeouts without a leader after which a voter waits for no other one. That voter may be unable to win for a reason that it
-/// does not report.
-const PATIENCE_TIMEOUTS: u32 = 8;
+/// does not report. An election on slow disks may take 16.
+const PATIENCE_TIMEOUTS: u32 = 20;
 
 /// Election timeouts for which a successor must have been fit, if the leader lacks only links. When a network recovers, the probes of a
 /// follower may pass before those of the leader, which take this long to time out and to begin again.
@@ -128,6 +128,7 @@ pub(crate) struct Mark {
 pub(crate) struct Hold {
     last_attempt: Option<Time>,
     doublings: u32,
+    was_for_priority: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,19 +232,6 @@ impl Service {
     }
 }
 
-impl Hold {
-    pub(crate) fn record_attempt(&mut self, now: Time, timeout: Duration) {
-        let doublings = (self.at(now, timeout).doublings + 1).min(HOLD_DOUBLINGS_MAX);
-        *self = Self { last_attempt: Some(now), doublings };
-    }
-
-    /// Attempts are forgotten after twice the longest hold time.
-    fn at(self, now: Time, timeout: Duration) -> Self {
-        let memory = timeout.saturating_mul(HOLD_TIMEOUTS << (HOLD_DOUBLINGS_MAX + 1));
-        if self.last_attempt.is_some_and(|last| now < last + memory) { self } else { Self::default() }
-    }
-}
-
 impl<Id: Copy> LeaderView<Id> {
     /// Rule 1. `timeout` is the maximum election timeout.
     pub(crate) fn decide(&self, now: Time, timeout: Duration) -> LeaderDecision<Id> {
@@ -260,28 +248,45 @@ impl<Id: Copy> LeaderView<Id> {
             (voter.reported.capability(), is_reachable, voter.reported, voter.log_end)
         });
         match best {
-            Some(voter) if voter.position == Position::Apart => return LeaderDecision::Resign(voter.id),
+            // A transfer to a slow voter would expire, and the next one would disturb the election that has begun by then.
+            Some(voter) if voter.position == Position::Apart || !voter.reported.is_quick => {
+                return LeaderDecision::Resign(voter.id);
+            }
             Some(voter) => return LeaderDecision::Transfer(voter.id),
             None => {}
         }
 
-        // A voter that does not respond has no leader, so it sends its report unasked.
+        // A preferred voter that is down causes no probes.
         let may_be_fitter = |voter: &Successor<Id>| {
             let at_best = voter.health.limited_to(self.best_links);
-            voter.responds && at_best > self.fitness() && !self.holds(at_best, now, timeout)
+            let counts = self.may_serve_better(voter) || voter.responds && at_best > self.fitness();
+            counts && !self.holds(at_best, now, timeout)
         };
         if self.voters.iter().any(may_be_fitter) { LeaderDecision::Inquire } else { LeaderDecision::Stay }
+    }
+
+    /// The hold time after an attempt to give way to this voter.
+    pub(crate) fn hold_after(&self, successor: Id, now: Time, timeout: Duration) -> Hold
+    where
+        Id: PartialEq,
+    {
+        let successor = self.voters.iter().find(|voter| voter.id == successor);
+        let reported = successor.map_or(Fitness::UNFIT, |voter| voter.reported);
+        let doublings = self.hold_for(reported, now, timeout).doublings + 1;
+        Hold {
+            last_attempt: Some(now),
+            doublings: doublings.min(HOLD_DOUBLINGS_MAX),
+            was_for_priority: reported.capability() == self.fitness().capability(),
+        }
     }
 
     pub(crate) fn fitness(&self) -> Fitness {
         self.health.limited_to(self.links)
     }
 
-    /// Whether a voter may serve better, so that this leader may give way now or after the hold time.
-    pub(crate) fn may_be_outranked(&self) -> bool {
-        self.voters
-            .iter()
-            .any(|voter| voter.health.limited_to(self.best_links).capability() > self.fitness().capability())
+    /// Whether a voter may serve better than this leader, which may then give way now or after the hold time.
+    pub(crate) fn may_serve_better(&self, voter: &Successor<Id>) -> bool {
+        voter.health.limited_to(self.best_links).capability() > self.fitness().capability()
     }
 
     fn should_succeed(&self, voter: &Successor<Id>, now: Time, timeout: Duration) -> bool {
@@ -300,7 +305,7 @@ impl<Id: Copy> LeaderView<Id> {
         match voter.position {
             Position::Confirmed => true,
             // Writes fail already, so a failed transfer costs little.
-            Position::Close => voter.reported.service > own.service,
+            Position::Close => voter.reported.service > own.service && voter.reported.is_quick,
             Position::Apart => voter.reported.capability() > own.capability(),
             Position::Lagging | Position::Stranded => false,
         }
@@ -309,7 +314,7 @@ impl<Id: Copy> LeaderView<Id> {
     /// Whether it is too early to give way to a voter with this fitness.
     fn holds(&self, successor: Fitness, now: Time, timeout: Duration) -> bool {
         let own = self.fitness();
-        let hold = self.hold.at(now, timeout);
+        let hold = self.hold_for(successor, now, timeout);
         // A priority always waits. The voters may have elected this leader because the preferred one is about to fail again.
         if hold.last_attempt.is_none() && successor.capability() > own.capability() {
             return false;
@@ -319,6 +324,15 @@ impl<Id: Copy> LeaderView<Id> {
         let doublings = if successor.service > own.service { 0 } else { hold.doublings };
         let start = hold.last_attempt.unwrap_or(Time::ZERO).max(self.elected);
         now < start + timeout.saturating_mul(HOLD_TIMEOUTS << doublings)
+    }
+
+    /// The attempts that count. They are forgotten after twice the longest hold time, and those for a priority do not keep a faulty leader.
+    fn hold_for(&self, successor: Fitness, now: Time, timeout: Duration) -> Hold {
+        let memory = timeout.saturating_mul(HOLD_TIMEOUTS << (HOLD_DOUBLINGS_MAX + 1));
+        let is_recent = self.hold.last_attempt.is_some_and(|last| now < last + memory);
+        let is_overridden =
+            self.hold.was_for_priority && successor.capability() > self.fitness().capability();
+        if is_recent && !is_overridden { self.hold } else { Hold::default() }
     }
 
     /// A request cannot wait for link probes, so it presumes that a successor has the links of this leader.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
+use quorate_core::log::next_index;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,8 +43,8 @@ pub(crate) struct Report {
     pub(crate) unsupplied: Option<BTreeSet<NodeId>>,
     /// Whether it has working links to voters that could elect a leader.
     pub(crate) reaches_quorum: bool,
-    /// Whether others may fetch its entries.
-    pub(crate) is_donor: bool,
+    /// If others may fetch from it: the first index that they can get. A snapshot replaces all purged entries.
+    pub(crate) donates_from: Option<u64>,
     pub(crate) installs_snapshots: bool,
     pub(crate) inquires: bool,
 }
@@ -110,6 +111,12 @@ impl Knowledge {
     /// The neighbours with which this node has a working link. A link that was cut silently fails its exchanges before its probe.
     pub(crate) fn linked(&self, id: NodeId) -> Option<ProbeReply> {
         self.probes.get(&id).copied().filter(|_| self.neighbours.contains_key(&id))
+    }
+
+    /// Whether a node with this log could fetch from a neighbour.
+    pub(crate) fn can_fetch_from(&self, id: NodeId, log: Option<&LogId>) -> bool {
+        let first = self.reports.get(&id).and_then(|received| received.report.donates_from);
+        first.is_some_and(|first| first <= next_index(log)) && self.linked(id).is_some()
     }
 
     pub(crate) fn member(&self, id: NodeId) -> Option<&Member> {

@@ -41,6 +41,7 @@ pub(super) struct ReplicaFacts {
     /// The leader of its vote, and whether that leader is alive. This node is alive as a leader while a quorum confirms it.
     pub(super) leader: Option<NodeId>,
     pub(super) has_live_leader: bool,
+    pub(super) stands_aside: bool,
     pub(super) log: Option<LogId>,
     pub(super) committed: Option<LogId>,
     purged: Option<LogId>,
@@ -85,6 +86,7 @@ impl Observer {
                 term: replica.vote().leader_id.term,
                 leader: replica.leader().copied(),
                 has_live_leader: replica.has_live_leader(now),
+                stands_aside: replica.stands_aside(),
                 log: replica.log().last().copied(),
                 committed: replica.committed().copied(),
                 purged: replica.purged().copied(),
@@ -115,24 +117,14 @@ impl Observer {
         let own = self.eligibility.own();
         let followers = self.followers(&metrics, replica, &own, gone);
 
-        // Tests a set of voters. This node is always in reach.
-        let service = |is_quorum: &dyn Fn(&dyn Fn(&NodeId) -> bool) -> bool,
-                       counts: fn(&HealthConditions) -> bool,
-                       is_in_reach: fn(&Follower) -> bool| {
-            let conditions = |id: &NodeId| match followers.get(id) {
-                Some(follower) => is_in_reach(follower).then_some(&follower.conditions),
-                None => Some(&own),
-            };
-            let has_space = |conditions: &HealthConditions| !conditions.has(HealthCondition::DiskFull);
-            Service::of_links(
-                is_quorum(&|id| conditions(id).is_some_and(counts)),
-                is_quorum(&|id| conditions(id).is_some_and(|it| counts(it) && has_space(it))),
-            )
+        let in_reach = |is_in_reach: fn(&Follower) -> bool| {
+            let others = followers.iter().filter(|(_, follower)| is_in_reach(follower));
+            let others = others.map(|(id, follower)| (*id, &follower.conditions));
+            BTreeMap::from_iter(others.chain([(self.local.id(), &own)]))
         };
-        let links = service(&|has| quorums.can_commit(has), HealthConditions::stores, |it| it.is_supplied);
-        let successor_links =
-            service(&|has| quorums.can_elect(has), HealthConditions::votes, |it| it.responds);
-        let best_links = service(&|has| quorums.can_elect(has), HealthConditions::votes, |_| true);
+        let links = service_of_leader(&quorums, &in_reach(|follower| follower.is_supplied));
+        let successor_links = service_of_candidate(&quorums, &in_reach(|follower| follower.responds));
+        let best_links = service_of_candidate(&quorums, &in_reach(|_| true));
 
         let successor = |(id, follower): (&NodeId, &Follower)| {
             let health = self.health_of(*id, &follower.conditions);
@@ -173,7 +165,7 @@ impl Observer {
             fitness: if replica.has_live_leader { view.fitness() } else { Fitness::UNFIT },
             unsupplied: replica.has_live_leader.then(|| unsupplied.map(|(id, _)| *id).collect()),
             reaches_quorum: links > Service::Nothing,
-            is_donor: self.is_donor(&own),
+            donates_from: self.donates_from(&own, replica),
             installs_snapshots: own.installs_snapshots(),
             inquires: false,
         };
@@ -206,7 +198,7 @@ impl Observer {
             fitness: received.report.fitness,
             log: received.log,
             reaches_quorum: received.report.reaches_quorum,
-            is_donor: received.report.is_donor && knowledge.linked(*id).is_some(),
+            is_donor: knowledge.can_fetch_from(*id, replica.log.as_ref()),
         };
 
         let candidacy = if self.never_leads(&own) {
@@ -234,7 +226,7 @@ impl Observer {
             fitness: view.fitness(),
             unsupplied: None,
             reaches_quorum: links > Service::Nothing,
-            is_donor: self.is_donor(&own),
+            donates_from: self.donates_from(&own, replica),
             installs_snapshots: own.installs_snapshots(),
             inquires: !replica.has_live_leader && voters.contains(&own_id),
         };
@@ -262,7 +254,15 @@ impl Observer {
         };
         let stores = |id: &NodeId| votes(id) && !knowledge.reports.get(id).is_some_and(lacks_snapshot);
 
-        let is_elected = quorums.can_elect(votes);
+        // Other voters must not wait for one that cannot get the entries that it needs to win.
+        let has_greater_log =
+            |id: &NodeId| knowledge.reports.get(id).is_some_and(|received| received.log > replica.log);
+        let is_donor =
+            |id: &NodeId| has_greater_log(id) && knowledge.can_fetch_from(*id, replica.log.as_ref());
+        let catches_up = replica.has_live_leader || knowledge.reports.keys().any(is_donor);
+        let refuses = |id: &NodeId| !catches_up && has_greater_log(id);
+
+        let is_elected = quorums.can_elect(|id| votes(id) && !refuses(id));
         Service::of_links(
             is_elected && quorums.can_commit(stores),
             quorums.can_commit(|id| stores(id) && has_space(id)),
@@ -283,7 +283,12 @@ impl Observer {
             // A new leader may not have heard from a voter yet.
             let silence = acknowledged.map_or_else(|| self.leadership.awaited(id), |sent| sent.elapsed());
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&id)?.as_ref());
-            let conditions = self.eligibility.conditions_of(id);
+            let mut conditions = self.eligibility.conditions_of(id);
+            if silent.contains(&id) {
+                // Its last response may have been that it stops. It may have recovered since.
+                conditions =
+                    [HealthCondition::LogOnly].into_iter().filter(|it| conditions.has(*it)).collect();
+            }
             let lacks_snapshot = replica.needs_snapshot.contains(&id)
                 && !(own.sends_snapshots() && conditions.installs_snapshots());
             Follower {
@@ -336,8 +341,10 @@ impl Observer {
     }
 
     /// A node that would not vote is no obstacle to a candidate with a smaller log, and its own log may be damaged or unreadable.
-    fn is_donor(&self, own: &HealthConditions) -> bool {
-        own.votes() && self.members_fetch()
+    fn donates_from(&self, own: &HealthConditions, replica: &ReplicaFacts) -> Option<u64> {
+        let has_snapshot = own.sends_snapshots() && !own.has(HealthCondition::LogOnly);
+        let first = if has_snapshot { 0 } else { next_index(replica.purged.as_ref()) };
+        (own.votes() && self.members_fetch()).then_some(first)
     }
 
     /// A leader of release 0.1.5 lets the log-only voter purge entries that a fetch could take from another voter.
@@ -348,4 +355,23 @@ impl Observer {
     fn time_of(&self, instant: Instant) -> Time {
         Time(instant.saturating_duration_since(self.origin))
     }
+}
+
+/// What a leader can serve with these voters, itself included.
+fn service_of_leader(quorums: &Quorums, voters: &BTreeMap<NodeId, &HealthConditions>) -> Service {
+    let stores = |id: &NodeId| voters.get(id).is_some_and(|conditions| conditions.stores());
+    Service::of_links(
+        quorums.can_commit(stores),
+        quorums.can_commit(|id| stores(id) && has_space(voters, id)),
+    )
+}
+
+/// The same for a voter that they must elect first.
+fn service_of_candidate(quorums: &Quorums, voters: &BTreeMap<NodeId, &HealthConditions>) -> Service {
+    let votes = |id: &NodeId| voters.get(id).is_some_and(|conditions| conditions.votes());
+    Service::of_links(quorums.can_elect(votes), quorums.can_commit(|id| votes(id) && has_space(voters, id)))
+}
+
+fn has_space(voters: &BTreeMap<NodeId, &HealthConditions>, id: &NodeId) -> bool {
+    voters.get(id).is_some_and(|conditions| !conditions.has(HealthCondition::DiskFull))
 }

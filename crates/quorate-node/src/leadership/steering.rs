@@ -25,6 +25,7 @@ use crate::leadership::policy::{
 };
 use crate::leadership::reports::{Knowledge, Report, Reports};
 use crate::leadership::situation::{Observer, ReplicaFacts};
+use crate::state::records::raft_types::LogId;
 use quorate_host::Host;
 
 /// Interval between two decisions, unless a report arrives earlier. Writes can fail until an unfit leader has given way.
@@ -71,7 +72,8 @@ struct Memory {
     /// The mark of a leader, with its term.
     mark: Option<(u64, Mark)>,
     leaderless_since: Option<Time>,
-    stands_aside: bool,
+    /// The term and the last entry at the beginning of the present fetch.
+    before_fetch: Option<(u64, Option<LogId>)>,
     /// The conditions of the last line in the log.
     logged: Option<HealthConditions>,
 }
@@ -126,8 +128,7 @@ impl Steering {
 
     /// The task.
     pub(super) async fn run(&self, mut orders: mpsc::Receiver<Order>) {
-        let mut memory =
-            Memory { stands_aside: self.observer.never_leads(&self.eligibility.own()), ..Memory::default() };
+        let mut memory = Memory::default();
         let interval = Host::default().paced(INTERVAL);
         loop {
             self.log_health(&mut memory);
@@ -167,7 +168,8 @@ impl Steering {
         let now = self.observer.now();
         let election_timeout = self.local.timeouts().election_max;
         memory.leaderless_since = None;
-        self.stand_aside(false, memory);
+        memory.before_fetch = None;
+        self.stand_aside(false, replica);
         self.set_donors(Vec::new());
 
         let is_current =
@@ -183,14 +185,13 @@ impl Steering {
         match decision {
             LeaderDecision::Stay | LeaderDecision::Inquire => {}
             LeaderDecision::Transfer(to) => {
-                memory.hold.record_attempt(now, election_timeout);
+                memory.hold = view.hold_after(to, now, election_timeout);
                 self.transfer(to, replica.term, &self.reason(&view, to)).await;
             }
             LeaderDecision::Resign(to) => {
-                memory.hold.record_attempt(now, election_timeout);
-                self.announce(to, replica.term, &self.reason(&view, to));
+                memory.hold = view.hold_after(to, now, election_timeout);
+                self.announce(Some(to), replica.term, &self.reason(&view, to));
                 self.local.raft().give_way();
-                memory.stands_aside = true;
             }
         }
         Report { inquires: decision != LeaderDecision::Stay, ..report }
@@ -209,14 +210,28 @@ impl Steering {
 
         let (view, report) = self.observer.follower_view(replica, knowledge, memory.leaderless_since);
         let decision = view.decide(now, self.local.timeouts().election_max);
-        self.stand_aside(decision == FollowerDecision::Wait, memory);
+        self.stand_aside(decision == FollowerDecision::Wait, replica);
 
         let FollowerDecision::Stand { donors } = decision else {
+            memory.before_fetch = None;
             self.set_donors(Vec::new());
             return report;
         };
-        let donors = donors.into_iter().filter_map(|id| Some((id, knowledge.member(id)?.clone())));
-        let has_fetched = self.set_donors(donors.collect());
+
+        // In a new term, another voter has begun an election that a campaign of this node would end.
+        let has_fetched = match donors.is_empty() {
+            true => memory
+                .before_fetch
+                .take()
+                .is_some_and(|(term, log)| term == replica.term && log < replica.log),
+            false => {
+                memory.before_fetch.get_or_insert((replica.term, replica.log));
+                false
+            }
+        };
+        self.set_donors(
+            donors.into_iter().filter_map(|id| Some((id, knowledge.member(id)?.clone()))).collect(),
+        );
 
         // The library would wait for the voter with the greater log, or for the lease of a leader that this node refuses by now.
         // An error means that the node is stopping.
@@ -235,21 +250,16 @@ impl Steering {
             && members.membership.voter_ids().eq([self.local.id()])
     }
 
-    fn stand_aside(&self, stands_aside: bool, memory: &mut Memory) {
-        if memory.stands_aside != stands_aside {
-            memory.stands_aside = stands_aside;
+    fn stand_aside(&self, stands_aside: bool, replica: &ReplicaFacts) {
+        if replica.stands_aside != stands_aside {
             self.local.raft().stand_aside(stands_aside);
         }
     }
 
-    /// Returns whether that ends a fetch.
-    fn set_donors(&self, donors: Donors) -> bool {
-        if *self.donors.borrow() == donors {
-            return false;
+    fn set_donors(&self, donors: Donors) {
+        if *self.donors.borrow() != donors {
+            self.donors.send_replace(donors);
         }
-        let ends_fetch = donors.is_empty();
-        self.donors.send_replace(donors);
-        ends_fetch
     }
 
     fn mark(&self, replica: &ReplicaFacts) -> Mark {
@@ -273,8 +283,17 @@ impl Steering {
         };
         let gone = excluded.clone();
 
-        let Some(first) = self.successor(order, hold, &gone, &excluded) else { return Handover::NoSuccessor };
         let term = self.observer.replica().term;
+        let Some(first) = self.successor(order, hold, &gone, &excluded) else {
+            if order.request == Request::Stop
+                && self.local.metrics().membership_config.voter_ids().count() > 1
+            {
+                self.announce(None, term, order.reason);
+                // The members keep the history of this node.
+                self.eligibility.ask_members(timeouts.heartbeat).await;
+            }
+            return Handover::NoSuccessor;
+        };
         if order.request == Request::Operator {
             self.transfer(first, term, order.reason).await;
             return Handover::Begun;
@@ -344,12 +363,12 @@ impl Steering {
     }
 
     async fn transfer(&self, to: NodeId, term: u64, reason: &str) {
-        self.announce(to, term, reason);
+        self.announce(Some(to), term, reason);
         // An error means that the node is stopping.
         let _ = self.local.raft().trigger().transfer_leader(to).await;
     }
 
-    fn announce(&self, to: NodeId, term: u64, reason: &str) {
+    fn announce(&self, to: Option<NodeId>, term: u64, reason: &str) {
         tracing::info!(to, reason, "this node gives its leadership away");
         self.history_store.note(EventKind::GaveWay { term, reason: reason.to_owned() });
     }

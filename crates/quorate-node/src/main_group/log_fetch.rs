@@ -18,7 +18,7 @@ use crate::cluster::calls;
 use crate::cluster::local_member::LocalMember;
 use crate::cluster::peers::Peers;
 use crate::cluster::type_exchange;
-use crate::leadership::eligibility::STALL_TIMEOUTS;
+use crate::leadership::eligibility::{Eligibility, STALL_TIMEOUTS};
 use crate::leadership::steering::Steering;
 use crate::repair::state_refill::StateRepair;
 use crate::state::application::command::{decode, encode};
@@ -59,6 +59,7 @@ enum Response {
 pub(crate) struct LogFetch {
     pub(super) local: Arc<LocalMember>,
     pub(super) peers: Arc<Peers>,
+    pub(super) eligibility: Arc<Eligibility>,
     pub(super) steering: Arc<Steering>,
     pub(super) space: Arc<Space>,
     pub(super) state_repair: Arc<StateRepair>,
@@ -172,6 +173,10 @@ impl LogFetch {
 
         let response = match supply {
             Supply::Entries { first, end } => self.entries(first, end).await?,
+            // The fetcher would wait for this node, instead of asking the next donor.
+            Supply::Snapshot if !self.eligibility.own().sends_snapshots() => {
+                return Err("it has purged the entries, and cannot send a snapshot".to_owned());
+            }
             Supply::Snapshot => Response::Snapshot { vote, purged: purged.map_or(0, |purged| purged.index) },
             Supply::UpToDate => Response::UpToDate,
             Supply::NotYet => Response::NotYet,

@@ -89,7 +89,8 @@ async fn elections(group: &MainGroup) {
     loop {
         let leader = leaders.borrow_and_update().as_ref().map(|leader| (leader.term, leader.id));
         if let Some((term, member)) = leader.filter(|_| leader != last) {
-            group.history_store.note(EventKind::Elected { member, term });
+            let is_transfer = group.leadership.follows_transfer(term);
+            group.history_store.note(EventKind::Elected { member, term, is_transfer });
             last = leader;
         }
         if leaders.changed().await.is_err() {

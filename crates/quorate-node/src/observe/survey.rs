@@ -49,7 +49,9 @@ pub(crate) async fn survey(group: &MainGroup) -> (ClusterStatus, QuorumStatus) {
     let has_leader =
         quorum.can_commit.is_some() || status.nodes.iter().any(|node| node.status.role == Role::Leader);
     if !has_leader {
-        quorum.can_commit = Some(false);
+        // Only the link from this node to the leader may be cut. A follower has just heard its leader.
+        let has_followers = status.nodes.iter().any(|node| node.status.role == Role::Follower);
+        quorum.can_commit = (!has_followers).then_some(false);
     }
     // The leader may not know of these health conditions yet.
     if !has_leader || quorum.could_elect == Some(true) && !conditions.values().all(HealthConditions::votes) {

@@ -93,6 +93,7 @@ pub(crate) async fn run(
         ask(&client, member, is_log_only(member.id)).await
     }));
     let (nodes, different_clusters) = join(nodes, different_clusters(global)).await;
+    let quorum = of_leader(&client, &nodes, quorum).await;
     // The command of another application, such as `quorate`, learns from the alarm that this cluster has groups.
     let mut alarms = nodes.iter().flat_map(|seen| &seen.answer).flat_map(|answer| &answer.node.alarms);
     let has_groups = application.has_groups() || alarms.any(|alarm| alarm.kind == AlarmKind::IllGroups);
@@ -237,6 +238,23 @@ async fn different_clusters(global: &Global) -> Option<String> {
         "the addresses belong to different clusters ({list}): correct --server, or keep one cluster, and let the other \
          nodes join it with empty data directories"
     ))
+}
+
+/// Asks the newest leader instead, if the node that was asked knows of no commits. That node may be cut off from the leader.
+async fn of_leader(client: &Client, nodes: &[Seen], quorum: Option<QuorumStatus>) -> Option<QuorumStatus> {
+    let quorum = quorum?;
+    let leaders = nodes.iter().filter_map(|seen| {
+        let node = &seen.answer.as_ref()?.node;
+        (node.role == Role::Leader).then_some((node.term, &seen.member.member.client_addr))
+    });
+    let Some((_, leader)) = leaders.max().filter(|_| quorum.can_commit != Some(true)) else {
+        return Some(quorum);
+    };
+
+    match timeout(TIMEOUT, client.pinned(leader).quorum(false)).await {
+        Ok(Ok(of_leader)) => Some(of_leader),
+        Ok(Err(_)) | Err(_) => Some(quorum),
+    }
 }
 
 async fn ask(client: &Client, member: &MemberStatus, is_log_only: bool) -> Seen {

@@ -96,6 +96,25 @@ fn a_dead_node_is_a_fault_once_the_leader_misses_it() {
 }
 
 #[test]
+fn a_deposed_leader_blames_no_member() {
+    let cut_off = || {
+        Cluster::new().alarm(3, "silent_member", SILENT).alarm(3, "lost_majority", "too few voters respond")
+    };
+    assert_eq!(cut_off().problems().len(), 2);
+
+    let mut cluster = cut_off();
+    cluster.nodes.get_mut(&1).unwrap()["term"] = json!(2);
+    assert_eq!(cluster.problems(), [""; 0]);
+}
+
+#[test]
+fn a_node_that_other_voters_reach_is_not_silent() {
+    let mut cluster = Cluster::new().without(2);
+    cluster.quorum.running.insert(2);
+    assert_eq!(cluster.problems(), [""; 0]);
+}
+
+#[test]
 fn a_dead_node_hides_no_other_cause() {
     let expired = "node 2 does not respond to the leader; its certificate has expired: issue a new one";
     let problems = Cluster::new().without(2).alarm(1, "silent_member", expired).problems();

@@ -193,6 +193,8 @@ const UNFIT: &[(&str, u64)] = &[
     ("cut N M", 3),
     ("drop-large leader to=N", 3),
     ("drop-large N to=M", 1),
+    ("no-accept leader, restart-proxies for=20ms", 2),
+    ("slow N sync=1000ms", 2),
 ];
 
 /// Two to four faults of [`UNFIT`] that last, maybe after some that have come and gone, and maybe beside a machine that flickers.

@@ -40,18 +40,25 @@ impl World {
         Ok(leaders.filter_map(|report| Some((report.number("/node/term")?, self.machine_of(report)?))).max())
     }
 
-    /// Checks that `status` on this machine advises neither starting nor replacing one of the `working` ones.
+    /// Checks that `status` on this machine does not deny the commits, and advises neither starting nor replacing a `working` one.
     pub(super) fn check_advice(&mut self, number: u8, working: &BTreeSet<u8>) -> Result<(), Trouble> {
         let haste = self.haste.take();
         let output = self.command(&["status"], &[number])?.output;
         self.haste = haste;
 
         let Ok(status) = serde_json::from_str::<Value>(&output) else { return Ok(()) };
+        if status.pointer("/quorum/can_commit") == Some(&Value::Bool(false)) {
+            fail!(
+                Explains,
+                "writes through machines {working:?} commit, but `status` on {number} denies that"
+            );
+        }
+
         let problems = status.get("problems").and_then(Value::as_array).into_iter().flatten();
         let texts = problems.filter_map(|problem| problem.get("text")?.as_str());
 
         let ids = Vec::from_iter(working.iter().map(|number| self.machine(*number).id.to_string()));
-        for line in texts.filter(|text| text.contains("replace it") || text.contains("replace them")) {
+        for line in texts.filter(|text| text.contains("not respond") && text.contains(" again")) {
             // The advice follows the ids of the members that do not respond.
             let subject = line.split(" not respond").next().unwrap_or_default();
             let subject = subject.rsplit([':', ';']).next().unwrap_or_default();

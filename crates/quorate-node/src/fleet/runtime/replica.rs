@@ -150,6 +150,9 @@ impl GroupReplica {
     }
 
     pub(crate) fn set_plan(&mut self, plan: Arc<GroupPlan>) {
+        if self.plan.as_ref().is_some_and(|known| known.placement.preferred != plan.placement.preferred) {
+            self.forget_attempts();
+        }
         self.plan = Some(plan);
     }
 

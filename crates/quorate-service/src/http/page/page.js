@@ -9,6 +9,8 @@ const SILENCE_MAX = 4000;
 const CONTACT_MAX = 1500;
 /** Milliseconds for which a write waits for a leader, by default. */
 const ELECTION_MAX = 10000;
+/** The longest time from an attempt to give way until the election that it explains, in milliseconds. */
+const HANDOVER_MAX = 30_000;
 /** Milliseconds within which all members notice the same change. */
 const NOTICE_MAX = 3000;
 /** The same for unhealthy groups. */
@@ -293,11 +295,13 @@ function story() {
   const rows = [];
   const [kinds, silent, raised] = [new Map(), new Set(), new Map()];
   const what = isFleet ? " the catalog" : "";
-  const reasons = new Map();
-  for (const { event, run, term, reason } of events) if (event === "gave_way") reasons.set(`${term} ${run.node}`, reason);
-  const why = ({ term, member }) => {
-    const reason = reasons.get(`${term} ${member}`);
-    return reason ? `node ${member} gave way: ${reason}` : "without a recorded handover";
+  // An attempt to give way may have failed long before the leader was lost.
+  const why = (former, { at, term }) => {
+    const isReason = (it) => it.event === "gave_way" && it.run.node === former.member && it.term === former.term && at - it.at < HANDOVER_MAX;
+    const reason = events.findLast(isReason)?.reason;
+    if (reason) return `node ${former.member} gave way: ${reason}`;
+    const isTransfer = events.some((it) => it.is_transfer && it.term === term);
+    return isTransfer ? "by a transfer" : `the voters had lost contact with node ${former.member}`;
   };
   let led;
   for (const event of events.sort((one, other) => one.at - other.at)) {
@@ -313,7 +317,7 @@ function story() {
         if (led && (term - led.term || member - led.member) <= 0) break;
         if (!led) add("leader", `Node ${member} leads${what}`, `term ${term}`);
         else if (member === led.member) add("election", `Node ${member} leads${what} again`, `term ${term}`);
-        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}, ${why(led)}`);
+        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}, ${why(led, event)}`);
         led = event;
         break;
       case "added":
@@ -414,7 +418,7 @@ function verdict({ at, leader, term, quorum }, known, isJoint) {
     return ["Writes fail", `${since} ${count}, ${next}.`];
   }
   const leads = `Node ${leader} leads in term ${term}. ${count}`;
-  if (quorum.can_commit === false) return ["Writes fail", `${leads}, but too few of them can store writes.`];
+  if (quorum.can_commit === false) return ["Writes fail", `${leads}, but it cannot commit.`];
   const isFull = known.some(({ id, node }) => id === leader && node?.alarms.some(({ kind }) => kind === "no_space"));
   if (isFull) return ["Writes fail", `${leads}, but disk space is short: only deletions are accepted.`];
   if (isJoint) return [WORKS, `${leads}. A membership change is in progress.`];

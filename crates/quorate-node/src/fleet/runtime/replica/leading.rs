@@ -202,6 +202,8 @@ impl Leading {
         for peer in self.peers.iter_mut().filter(|peer| links.hosting_node(peer.replica_id.node) == node) {
             peer.heartbeats = LeaderEnd::default();
             peer.has_lost_link = true;
+            // It may have declined because its node was stopping.
+            peer.declined = None;
         }
     }
 

@@ -30,12 +30,19 @@ const HEALTHY: Fitness = Fitness { service: Service::Writes, is_sound: true, is_
 pub(super) struct Steering {
     hold: Hold,
     mark: Option<Mark>,
-    /// Whether this leader is unhealthy, or a voter may be fitter. It then decides again with each heartbeat.
+    /// Whether a voter may be fitter than this leader, which then decides again with each heartbeat.
     is_undecided: bool,
-    /// The voter in whose favour this replica has resigned, until the group has a leader.
-    resigned_for: Option<(ReplicaId, Fitness)>,
+    /// Until the group has a leader again.
+    resignation: Option<Resignation>,
     leaderless_since: Option<Time>,
-    stands_aside: bool,
+}
+
+/// What a leader knew when it resigned.
+#[derive(Clone, Copy)]
+struct Resignation {
+    successor: ReplicaId,
+    successor_fitness: Fitness,
+    own_links: Service,
 }
 
 impl GroupReplica {
@@ -53,9 +60,15 @@ impl GroupReplica {
 
     /// Whether this replica must decide again soon, although nothing arrives.
     pub(super) fn is_steering(&self) -> bool {
-        self.steering
-            .as_ref()
-            .is_some_and(|steering| steering.stands_aside || steering.is_undecided && self.leads())
+        self.core.stands_aside()
+            || self.leads() && self.steering.as_ref().is_some_and(|steering| steering.is_undecided)
+    }
+
+    /// Attempts for an earlier preferred voter do not delay the operator's new choice.
+    pub(super) fn forget_attempts(&mut self) {
+        if let Some(steering) = &mut self.steering {
+            steering.hold = Hold::default();
+        }
     }
 
     /// On a leader with a new command: gives way if it is unhealthy, and the policy agrees. Returns whether it does.
@@ -119,26 +132,29 @@ impl GroupReplica {
         let Some(view) = self.leader_view(context, mark, None) else { return false };
         let decision = view.decide(now, timeout);
 
-        let is_undecided = decision != LeaderDecision::Stay || view.may_be_outranked();
+        let is_undecided =
+            decision != LeaderDecision::Stay || view.voters.iter().any(|it| view.may_serve_better(it));
         if !is_undecided && self.steering.is_none() {
             return false;
         }
         let steering = self.steering.get_or_insert_default();
-        let mark = (decision == LeaderDecision::Inquire).then_some(mark);
+        let mark = (decision == LeaderDecision::Inquire && !self.core.is_changing()).then_some(mark);
         **steering = Steering { hold: steering.hold, mark, is_undecided, ..Steering::default() };
         self.core.stand_aside(false);
 
-        match decision {
-            LeaderDecision::Stay | LeaderDecision::Inquire => return false,
-            LeaderDecision::Transfer(to) => self.core.transfer(now, to),
-            LeaderDecision::Resign(to) => {
-                steering.resigned_for = view.voters.iter().find(|it| it.id == to).map(|it| (to, it.reported));
-                steering.stands_aside = true;
-                self.core.give_way();
-            }
+        let (LeaderDecision::Transfer(to) | LeaderDecision::Resign(to)) = decision else { return false };
+        steering.hold = view.hold_after(to, now, timeout);
+        let successor_fitness =
+            view.voters.iter().find(|it| it.id == to).map_or(Fitness::UNFIT, |it| it.reported);
+        // Thousands of groups may give way at once.
+        tracing::debug!(group = self.group, ?decision, own = ?view.fitness(), ?successor_fitness, "the leader gives way");
+        if decision == LeaderDecision::Transfer(to) {
+            self.core.transfer(now, to);
+        } else {
+            steering.resignation =
+                Some(Resignation { successor: to, successor_fitness, own_links: view.links });
+            self.core.give_way();
         }
-        steering.hold.record_attempt(now, timeout);
-        tracing::debug!(group = self.group, ?decision, fitness = ?view.fitness(), "the leader gives way");
         true
     }
 
@@ -151,17 +167,18 @@ impl GroupReplica {
 
         let now = context.now;
         let steering = self.steering.get_or_insert_default();
+        steering.is_undecided = false;
         if self.core.has_live_leader(now) || self.coalescing.is_coalesced() {
             steering.leaderless_since = None;
-            steering.resigned_for = None;
+            steering.resignation = None;
         } else {
             steering.leaderless_since.get_or_insert(now);
         }
 
-        let successor = steering.resigned_for.map(|(id, fitness)| Reporter {
-            id,
+        let successor = steering.resignation.map(|resignation| Reporter {
+            id: resignation.successor,
             role: ReporterRole::Voter,
-            fitness,
+            fitness: resignation.successor_fitness,
             log: (),
             reaches_quorum: true,
             is_donor: false,
@@ -169,16 +186,14 @@ impl GroupReplica {
         let view = FollowerView {
             candidacy: Candidacy::Ordinary,
             health,
-            // A healthy leader has resigned because of its links.
-            links: if successor.is_some() { Service::Reads } else { Service::Writes },
+            links: steering.resignation.map_or(Service::Writes, |resignation| resignation.own_links),
             log: (),
             leaderless_since: steering.leaderless_since,
             lacks_reports: !self.core.effective_membership().membership.is_sole_voter(self.core.id()),
             others: Vec::from_iter(successor),
         };
-        steering.stands_aside =
-            view.decide(now, self.core.options().election_timeout_max) == FollowerDecision::Wait;
-        self.core.stand_aside(steering.stands_aside);
+        let decision = view.decide(now, self.core.options().election_timeout_max);
+        self.core.stand_aside(decision == FollowerDecision::Wait);
     }
 
     pub(super) fn preferred(&self) -> Option<ReplicaId> {
@@ -265,7 +280,10 @@ impl GroupReplica {
 
         for (&id, progress) in leader.peers().filter(|(id, _)| membership.is_voter(id)) {
             let log_end = next_index(progress.matched());
-            let has_confirmed = progress.acked_time() >= Some(mark.at) && log_end >= mark.log_end;
+            // A node may notice a full disk only when it stores the last entries, and tells so with its next coalesced heartbeat.
+            let has_responded =
+                progress.acked_time() >= Some(mark.at + self.core.options().heartbeat_interval);
+            let has_confirmed = has_responded && log_end >= mark.log_end;
             let position = if context.is_stalled {
                 if log_end >= mark.committed_end { Position::Apart } else { Position::Stranded }
             } else if context.links.is_unreachable(id.node) {
@@ -297,6 +315,9 @@ impl GroupReplica {
             for (voter, links) in view.voters.iter_mut().zip(links) {
                 voter.reported = voter.health.limited_to(links);
             }
+            // Nothing could be learned about the others, so they must not keep the group from being quiesced.
+            let has_unfit_neighbour = view.voters.iter().any(|it| it.responds && it.health == Fitness::UNFIT);
+            view.voters.retain(|voter| voter.responds || has_unfit_neighbour || context.is_stalled);
         }
         Some(view)
     }
