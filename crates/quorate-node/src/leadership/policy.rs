@@ -7,7 +7,7 @@
 //! 2. **Any other voter stands for election, unless it knows a voter that would serve better.** It first fetches the greatest log among
 //!    its neighbours. So leadership never moves only in order to move entries.
 //!
-//! A voter reports only the fitness that its link probes have proved, and a leader presumes that its own links work until they are found
+//! A voter reports only the fitness that its link probes have proved. A leader also presumes that a link works until it is found
 //! broken. So a leader that gives way is really less fit than its successor, and leadership cannot go round in a circle.
 //!
 //! No decision affects safety. The policy only ends a leadership, delays a campaign, or begins a fetch. `proof/quorate-leadership` runs it

@@ -122,7 +122,10 @@ impl Observer {
             let others = others.map(|(id, follower)| (*id, &follower.conditions));
             BTreeMap::from_iter(others.chain([(self.local.id(), &own)]))
         };
-        let links = service_of_leader(&quorums, &in_reach(|follower| follower.is_supplied));
+        // The other voters judge their links by probes. If this leader ignored its own, it would give way to an equal, again and again:
+        // after each election, a voter with a slow disk is silent until it has stored the vote.
+        let links = service_of_leader(&quorums, &in_reach(|follower| follower.is_supplied))
+            .max(self.proved_links(&quorums, replica, knowledge, &own));
         let successor_links = service_of_candidate(&quorums, &in_reach(|follower| follower.responds));
         let best_links = service_of_candidate(&quorums, &in_reach(|_| true));
 

@@ -17,11 +17,14 @@ use crate::fleet::runtime::context::DriverContext;
 use crate::leadership::eligibility::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::leadership::policy::{
     Candidacy, Fitness, FollowerDecision, FollowerView, Hold, LeaderDecision, LeaderView, Mark, Position,
-    Reporter, ReporterRole, Request, Service, Successor,
+    Request, Service, Successor,
 };
 
 /// Election timeouts for which a voter that has declined a transfer counts as unfit. The leader tries all others in that time.
 const DECLINED_TIMEOUTS: u32 = 16;
+
+/// Election timeouts for which a leader that has resigned lets the others elect. No report tells it whether its successor still runs.
+const RESIGNED_TIMEOUTS: u32 = 8;
 
 const HEALTHY: Fitness = Fitness { service: Service::Writes, is_sound: true, is_quick: true, priority: 0 };
 
@@ -32,17 +35,9 @@ pub(super) struct Steering {
     mark: Option<Mark>,
     /// Whether a voter may be fitter than this leader, which then decides again with each heartbeat.
     is_undecided: bool,
-    /// Until the group has a leader again.
-    resignation: Option<Resignation>,
+    /// Whether this replica has resigned, and the group has had no leader since.
+    has_resigned: bool,
     leaderless_since: Option<Time>,
-}
-
-/// What a leader knew when it resigned.
-#[derive(Clone, Copy)]
-struct Resignation {
-    successor: ReplicaId,
-    successor_fitness: Fitness,
-    own_links: Service,
 }
 
 impl GroupReplica {
@@ -151,8 +146,7 @@ impl GroupReplica {
         if decision == LeaderDecision::Transfer(to) {
             self.core.transfer(now, to);
         } else {
-            steering.resignation =
-                Some(Resignation { successor: to, successor_fitness, own_links: view.links });
+            steering.has_resigned = true;
             self.core.give_way();
         }
         true
@@ -170,30 +164,26 @@ impl GroupReplica {
         steering.is_undecided = false;
         if self.core.has_live_leader(now) || self.coalescing.is_coalesced() {
             steering.leaderless_since = None;
-            steering.resignation = None;
+            steering.has_resigned = false;
         } else {
             steering.leaderless_since.get_or_insert(now);
         }
 
-        let successor = steering.resignation.map(|resignation| Reporter {
-            id: resignation.successor,
-            role: ReporterRole::Voter,
-            fitness: resignation.successor_fitness,
-            log: (),
-            reaches_quorum: true,
-            is_donor: false,
-        });
-        let view = FollowerView {
+        let timeout = self.core.options().election_timeout_max;
+        let view = FollowerView::<ReplicaId, ()> {
             candidacy: Candidacy::Ordinary,
             health,
-            links: steering.resignation.map_or(Service::Writes, |resignation| resignation.own_links),
+            links: Service::Writes,
             log: (),
             leaderless_since: steering.leaderless_since,
             lacks_reports: !self.core.effective_membership().membership.is_sole_voter(self.core.id()),
-            others: Vec::from_iter(successor),
+            others: Vec::new(),
         };
-        let decision = view.decide(now, self.core.options().election_timeout_max);
-        self.core.stand_aside(decision == FollowerDecision::Wait);
+        let awaits_successor = steering.has_resigned
+            && steering
+                .leaderless_since
+                .is_some_and(|since| now < since + timeout.saturating_mul(RESIGNED_TIMEOUTS));
+        self.core.stand_aside(awaits_successor || view.decide(now, timeout) == FollowerDecision::Wait);
     }
 
     pub(super) fn preferred(&self) -> Option<ReplicaId> {
