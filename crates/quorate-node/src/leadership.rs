@@ -116,7 +116,8 @@ impl Leadership {
 
     fn publish(&self, leader: Option<&LeaderIdOf<NodeConfig>>, members: &StoredMembership) {
         // Before cluster version 6, a log-only member may lead. It does so only until another one has caught up, and accepts nothing.
-        let (own, settings) = (self.local.id(), &self.local.state().members().settings);
+        let own = self.local.id();
+        let settings = &self.local.state().members().settings;
         let leader = leader.filter(|leader_id| match leader_id.node_id == own {
             true => !self.local.is_log_only(),
             false => !settings.of(leader_id.node_id).log_only,
@@ -127,6 +128,7 @@ impl Leadership {
             member: members.get_node(&leader_id.node_id).cloned(),
             here: leader_id.node_id == own,
         });
+
         if self.leader.send_if_modified(|known| std::mem::replace(known, leader.clone()) != leader) {
             *self.since.lock() = Instant::now();
             match leader {

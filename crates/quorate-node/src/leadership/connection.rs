@@ -73,8 +73,10 @@ impl LeaderConnection {
     /// Waits until the connections end, and then until there is one again.
     async fn watch(&self) {
         let Some((id, leader)) = self.leader() else { return std::future::pending().await };
-        let (timeouts, transport) = (self.local.timeouts(), self.peers.transport());
+        let timeouts = self.local.timeouts();
+        let transport = self.peers.transport();
         transport.disconnected(leader.uid.0).await;
+
         // The report is repeated, because a request that was still queued here cancels it. After an election timeout, it adds nothing.
         let end = Instant::now() + timeouts.election_max;
         let mut backoff = Backoff::new(PAUSE_MIN, timeouts.heartbeat);

@@ -74,7 +74,8 @@ mod tests {
     #[test]
     fn the_contact_with_a_leader_is_that_of_its_own_requests() {
         let vote = |term, node_id| Vote { leader_id: LeaderId { term, node_id }, committed: true };
-        let (contact, begin) = (Contact::default(), Instant::now());
+        let contact = Contact::default();
+        let begin = Instant::now();
         let after = |seconds| begin + Duration::from_secs(seconds);
         assert_eq!(contact.last_request_of(2, 1), None);
         contact.heard_at(&vote(2, 1), after(1));
@@ -95,7 +96,8 @@ mod tests {
                 quorate::Membership::new(vec![[1].into()], nodes).unwrap(),
             )
         };
-        let (contact, begin) = (Contact::default(), Instant::now());
+        let contact = Contact::default();
+        let begin = Instant::now();
         let after = |seconds| begin + Duration::from_secs(seconds);
         contact.know_at(&membership(&[1, 2]), after(1));
         contact.know_at(&membership(&[1, 3]), after(2));

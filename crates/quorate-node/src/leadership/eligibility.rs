@@ -229,9 +229,11 @@ impl Eligibility {
     /// Polls the health of the members that respond to this leader. Returns those that the request certainly did not reach.
     pub(crate) async fn ask_members(&self, within: Duration) -> BTreeSet<NodeId> {
         let metrics = self.local.metrics();
-        let (membership, silent) = (&metrics.membership_config, self.leadership.silent(&metrics));
+        let membership = &metrics.membership_config;
+        let silent = self.leadership.silent(&metrics);
         let is_asked = |id| metrics.state.is_leader() && id != self.local.id();
         self.others.lock().retain(|id, _| is_asked(*id) && membership.get_node(id).is_some());
+
         let asked = membership.nodes().filter(|(id, _)| is_asked(**id) && !silent.contains(id));
         let answers = join_all(asked.map(async |(id, member)| {
             // The transport would report a connection that is only slow as one that failed.
@@ -260,7 +262,8 @@ impl Eligibility {
     ) -> BTreeSet<NodeId> {
         let membership = self.local.metrics().membership_config;
         let answers = join_all(members.into_iter().map(async |id| {
-            let (to, within) = ((id, membership.get_node(&id)?), self.local.timeouts().election_min);
+            let to = (id, membership.get_node(&id)?);
+            let within = self.local.timeouts().election_min;
             let votes = match presumed.contains(&id) {
                 true => self.may_vote(to, within).await,
                 false => self.ask(to, within).await.is_ok_and(|conditions| conditions.votes()),

@@ -140,7 +140,8 @@ impl Links {
 
     /// Background task: probes the suspect links, and at once for each new leader. Its link may have failed only because it was down.
     pub(crate) async fn keep_probing(&self) {
-        let (mut leaders, timeouts) = (self.leadership.watch(), self.local.timeouts());
+        let mut leaders = self.leadership.watch();
+        let timeouts = self.local.timeouts();
         loop {
             let leader = self.leader();
             self.peers.set_relay(None);
@@ -159,22 +160,26 @@ impl Links {
     }
 
     async fn probe_under(&self, leader: Option<NodeId>) -> Infallible {
-        let (began, interval) = (Instant::now(), self.local.timeouts().election_max);
+        let began = Instant::now();
+        let interval = self.local.timeouts().election_max;
         let mut suspects = self.failing();
         loop {
             let relays = join_all(
                 suspects.into_iter().map(async |id| self.probe(id).await?.reaches_leader.then_some(id)),
             );
             let relay = relays.await.into_iter().flatten().next();
+
             // An election takes less, and a relay would only delay the requests that wait for its winner.
             let is_cut_off =
                 !self.reaches_leader() && began.elapsed() >= interval.saturating_mul(BROKEN_TIMEOUTS);
             self.peers.set_relay(relay.filter(|_| is_cut_off).and_then(|id| Some((id, self.member(id)?))));
+
             if leader.is_some() {
                 let broken = self.broken().into_keys().collect();
                 let awaited = awaited_readers(&self.local, &self.peers, &broken).await;
                 *self.awaited_readers.lock() = awaited;
             }
+
             sleep(interval).await;
             suspects = self.suspects(leader);
             self.failures.lock().retain(|id, _| suspects.contains(id));
@@ -183,8 +188,9 @@ impl Links {
 
     /// The members to probe next.
     fn suspects(&self, leader: Option<NodeId>) -> BTreeSet<NodeId> {
-        let (metrics, failed, mut suspects) =
-            (self.local.metrics(), self.peers.take_failed(), self.failing());
+        let metrics = self.local.metrics();
+        let failed = self.peers.take_failed();
+        let mut suspects = self.failing();
         suspects.extend(match leader {
             Some(leader) if leader == self.local.id() => {
                 // One broken link may be the fault of this leader. Its other links would show that only when a large request uses them.
@@ -198,6 +204,7 @@ impl Links {
             }
             _ => self.other_voters(),
         });
+
         // On a leader, a member that is down has its own alarm.
         let silent = if leader.is_some() { self.leadership.silent(&metrics) } else { BTreeSet::new() };
         suspects.retain(|id| !silent.contains(id));

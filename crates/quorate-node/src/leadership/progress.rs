@@ -62,8 +62,8 @@ impl Leadership {
 
     /// The members that lack entries, and have acknowledged none to this leader for this number of election timeouts.
     pub(crate) fn stalled(&self, metrics: &RaftMetrics<NodeConfig>, timeouts: u32) -> BTreeSet<NodeId> {
-        let (lagging, time) =
-            (self.lagging.lock(), self.local.timeouts().election_max.saturating_mul(timeouts));
+        let lagging = self.lagging.lock();
+        let time = self.local.timeouts().election_max.saturating_mul(timeouts);
         let is_old = |position: &LagPosition| lagging.has_lasted(position, time);
         LagPosition::all(metrics).filter(is_old).map(|position| position.id).collect()
     }

@@ -70,6 +70,7 @@ impl Leadership {
                 attempts.check()?;
                 continue;
             };
+
             attempts.leader = Some(leader);
             let answer = match leader == self.local.id() {
                 true => here(attempts.remaining()).await.map_err(PeerCallError::from),
@@ -85,6 +86,7 @@ impl Leadership {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
+
             attempts.is_in_doubt |= failure.is_in_doubt() && attempts.effect != RequestEffect::Query;
             // The error of an attempt that the deadline has cut short says less than the one before it.
             if attempts.cause.is_empty() || attempts.remaining() > Duration::ZERO {
@@ -100,6 +102,7 @@ impl Leadership {
                 }
                 _ => {}
             }
+
             self.pause(attempts).await?;
             if attempts.is_in_doubt && attempts.ends_at_doubt {
                 return Err(Unanswered::OutcomeUnknown(OutcomeUnknown::LeaderChanged));
@@ -109,7 +112,8 @@ impl Leadership {
 
     /// Waits before the next attempt, unless there is a new leader. Fails if there is no time for one.
     pub(crate) async fn pause(&self, attempts: &mut RequestAttempts) -> Result<(), Unanswered> {
-        let (known, pause) = (attempts.known, attempts.next_pause());
+        let known = attempts.known;
+        let pause = attempts.next_pause();
         let _ = timeout(pause, self.until(|leader| Some((leader.term, leader.id)) != known)).await;
         attempts.check()?;
         self.count_retry();
@@ -166,7 +170,6 @@ impl RequestAttempts {
     pub(crate) fn new(effect: RequestEffect, within: Duration) -> Self {
         let started = Instant::now();
         let deadline = started + within.min(REQUEST_MAX);
-        let (leader, cause) = (None, String::new());
         Self {
             effect,
             within,
@@ -174,8 +177,8 @@ impl RequestAttempts {
             deadline,
             backoff: BACKOFF,
             known: None,
-            leader,
-            cause,
+            leader: None,
+            cause: String::new(),
             is_in_doubt: false,
             ends_at_doubt: false,
         }

@@ -109,7 +109,8 @@ impl Observer {
         &self,
         replica: &ReplicaFacts,
         knowledge: &Knowledge,
-        (hold, mark): (Hold, Mark),
+        hold: Hold,
+        mark: Mark,
         gone: &BTreeSet<NodeId>,
     ) -> (LeaderView<NodeId>, Report) {
         let metrics = self.local.metrics();

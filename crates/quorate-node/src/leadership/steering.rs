@@ -176,7 +176,7 @@ impl Steering {
             |(term, mark): &(u64, Mark)| *term == replica.term && now < mark.at + election_timeout;
         let mark = memory.mark.filter(is_current).map_or_else(|| self.mark(replica), |(_, mark)| mark);
         let (view, report) =
-            self.observer.leader_view(replica, knowledge, (memory.hold, mark), &BTreeSet::new());
+            self.observer.leader_view(replica, knowledge, memory.hold, mark, &BTreeSet::new());
         let decision = view.decide(now, election_timeout);
         // A mark from before the inquiry would not show that a voter still works.
         let is_idle = decision == LeaderDecision::Stay && knowledge.reports.is_empty();
@@ -333,7 +333,7 @@ impl Steering {
         }
 
         let (mut view, _) =
-            self.observer.leader_view(&replica, &self.reports.knowledge(), (hold, self.mark(&replica)), gone);
+            self.observer.leader_view(&replica, &self.reports.knowledge(), hold, self.mark(&replica), gone);
         let is_allowed = |id: &NodeId| {
             !excluded.contains(id) && order.among.as_ref().is_none_or(|among| among.contains(id))
         };

@@ -27,7 +27,9 @@ impl Eligibility {
         let mut written = None;
         loop {
             sleep(Host::default().paced(INTERVAL)).await;
-            let (metrics, state) = (self.local.metrics(), self.local.state());
+            let metrics = self.local.metrics();
+            let state = self.local.state();
+
             let position = (metrics.vote, metrics.last_log_index);
             let has_written = written.replace(position) != Some(position);
             // The next election needs to know whose disk works.
@@ -40,10 +42,12 @@ impl Eligibility {
             if has_written || lacks_leader || is_full || was_slow {
                 self.probes.wake();
             }
+
             let stuck = self.leadership.stalled(&metrics, STUCK_LOG_TIMEOUTS);
             self.mark(HealthCondition::LogHangs, stuck.contains(&self.local.id()));
 
-            let (applied, committed) = (state.applied(), metrics.local_committed.map(|id| id.index));
+            let applied = state.applied();
+            let committed = metrics.local_committed.map(|id| id.index);
             let waits = applied < committed && !state.is_halted() && !state.is_installing();
             self.unapplied.lock().sample(waits.then_some(applied));
         }
