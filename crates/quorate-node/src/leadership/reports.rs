@@ -57,7 +57,7 @@ pub(crate) struct ReceivedReport {
     pub(crate) log: Option<LogId>,
     /// Since when its capability has been the same.
     pub(crate) since: Instant,
-    made: Instant,
+    pub(crate) made: Instant,
 }
 
 /// What this node knows about the others.
