@@ -154,7 +154,7 @@ async fn the_page_lists_each_event_once() {
     "#;
     let expected = "Node 1 leads|term 2\nNode 4 was added as a learner|\nNode 4 stopped responding|\n\
                     Nodes 2, 3: <b>|ended after 5 s\n\
-                    Node 2 took over from node 1|term 3, node 1 gave way: its disk is full\nNode 1 stopped responding|\n\
+                    Node 2 took over from node 1, which gave way: its disk is full|term 3\nNode 1 stopped responding|\n\
                     Node 4 was removed|\n";
     prints(cases, expected).await;
 }

@@ -299,9 +299,9 @@ function story() {
   const why = (former, { at, term }) => {
     const isReason = (it) => it.event === "gave_way" && it.run.node === former.member && it.term === former.term && at - it.at < HANDOVER_MAX;
     const reason = events.findLast(isReason)?.reason;
-    if (reason) return `node ${former.member} gave way: ${reason}`;
+    if (reason) return `which gave way: ${reason}`;
     const isTransfer = events.some((it) => it.is_transfer && it.term === term);
-    return isTransfer ? "by a transfer" : `the voters had lost contact with node ${former.member}`;
+    return isTransfer ? "by a transfer" : "with which the voters had lost contact";
   };
   let led;
   for (const event of events.sort((one, other) => one.at - other.at)) {
@@ -317,7 +317,7 @@ function story() {
         if (led && (term - led.term || member - led.member) <= 0) break;
         if (!led) add("leader", `Node ${member} leads${what}`, `term ${term}`);
         else if (member === led.member) add("election", `Node ${member} leads${what} again`, `term ${term}`);
-        else add("election", `Node ${member} took${what} over from node ${led.member}`, `term ${term}, ${why(led, event)}`);
+        else add("election", `Node ${member} took${what} over from node ${led.member}, ${why(led, event)}`, `term ${term}`);
         led = event;
         break;
       case "added":
