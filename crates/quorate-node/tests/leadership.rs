@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::fleet::{Fleet, Placement};
-use quorate_node::testing::{Program, TestCluster, World};
+use quorate_node::testing::{Process, Program, TestCluster, World};
 use quorate_node::{Builder, NodeId};
 use serde_json::json;
 use tokio::time::Instant;
@@ -22,6 +22,18 @@ fn cluster(options: fn(NodeId, Builder) -> Builder) -> TestCluster<Words> {
     cluster.pass(TIMEOUT * 5);
     assert_eq!(cluster.leader(), 1);
     cluster
+}
+
+fn fleet<const N: usize>(world: &World, ids: [NodeId; N]) -> [(Process, Fleet<Lines>); N] {
+    ids.map(|id| {
+        let process = world.machine(address(id)).start();
+        let started = world.block_in(&process, async {
+            let builder =
+                if id == 1 { builder(id).bootstrap() } else { builder(id).join_as_learner("10.0.0.1:7001") };
+            Fleet::start(builder.request_timeout(TIMEOUT * 30), |_| Lines::default()).await.unwrap()
+        });
+        (process, started.unwrap())
+    })
 }
 
 fn log_only_third(id: NodeId, builder: Builder) -> Builder {
@@ -107,19 +119,53 @@ fn the_history_has_the_reason_of_a_leader_that_has_stopped() {
     assert_eq!((&event["term"], &event["reason"]), (&json!(term), &json!("it is stopping")));
 }
 
+#[test]
+fn the_history_sums_up_why_groups_have_changed_their_leaders() {
+    let world = World::new(1);
+    let nodes = fleet(&world, [1, 2, 3]);
+    let (process, first) = &nodes[0];
+    let created = world.block_in(process, async {
+        for group in 1..=3 {
+            let created = first.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+            created.propose("before".to_owned()).await.unwrap();
+            replica(first, group, |status| status.leader == Some(1)).await;
+        }
+        World::pass(TIMEOUT * 10).await;
+    });
+    created.unwrap();
+
+    let (process, second) = &nodes[1];
+    let sum_after_a_while = |kind: &str, reason: Option<&str>| {
+        let history = world.block_in(process, async {
+            World::pass(TIMEOUT * 30).await;
+            json!(second.node().history(Duration::MAX).await)
+        });
+        let history = history.unwrap();
+        let events =
+            history["runs"].as_array().unwrap().iter().flat_map(|run| run["events"].as_array().unwrap());
+        let events = events.filter(|event| event["event"] == kind && event["reason"].as_str() == reason);
+        events.map(|event| event["count"].as_u64().unwrap()).sum::<u64>()
+    };
+    assert_eq!(sum_after_a_while("took_groups_over", None), 0);
+
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1)] {
+        world.cut(address(from), address(to));
+    }
+    assert_eq!(sum_after_a_while("took_groups_over", None), 3);
+
+    let preferred = Some("another voter is preferred");
+    let before = sum_after_a_while("gave_groups_away", preferred);
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1)] {
+        world.mend(address(from), address(to));
+    }
+    assert_eq!(sum_after_a_while("gave_groups_away", preferred), before + 3);
+}
+
 /// The leader reaches only 2, whose disk is full, and 3, whose snapshots hang.
 #[test]
 fn a_group_leaves_a_leader_that_only_an_unfit_voter_links_to_the_voters_with_space() {
     let world = World::new(1);
-    let nodes = [1, 2, 3, 4, 5].map(|id| {
-        let process = world.machine(address(id)).start();
-        let started = world.block_in(&process, async {
-            let builder =
-                if id == 1 { builder(id).bootstrap() } else { builder(id).join_as_learner("10.0.0.1:7001") };
-            Fleet::start(builder.request_timeout(TIMEOUT * 30), |_| Lines::default()).await.unwrap()
-        });
-        (process, started.unwrap())
-    });
+    let nodes = fleet(&world, [1, 2, 3, 4, 5]);
     let (process, first) = &nodes[0];
     let created = world.block_in(process, async {
         first

@@ -123,6 +123,15 @@ pub(crate) enum EventKind {
     Moved {
         moves: u64,
     },
+    /// In a fleet: the node that records this has tried to give this number of leaderships away.
+    GaveGroupsAway {
+        count: u64,
+        reason: String,
+    },
+    /// In a fleet: the node that records this has won this number of elections in groups that had lost their leader.
+    TookGroupsOver {
+        count: u64,
+    },
     /// An event of a later version.
     #[serde(other)]
     Unknown,

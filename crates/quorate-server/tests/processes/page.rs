@@ -149,13 +149,15 @@ async fn the_page_lists_each_event_once() {
           [23000, "gave_way", { term: 2, reason: "its disk is full" }]);
         run(2, -500, [600, "elected", first], [1900, "added", learner], [20500, "raised", alarm], [24500, "elected", second],
           [25500, "ended", alarm], [27000, "silent", { member: 4 }], [27000, "silent", { member: 1 }], [28000, "unknown"]);
-        run(3, 0, [20400, "raised", alarm], [24100, "elected", second], [30000, "elected", first], [31000, "removed", { member: 4 }]);
+        run(3, 0, [20400, "raised", alarm], [24100, "elected", second], [30000, "elected", first], [31000, "removed", { member: 4 }],
+          [32000, "took_groups_over", { count: 1 }], [33000, "gave_groups_away", { count: 40, reason: "its disk is full" }]);
         for (const { text, detail = "" } of story()) console.log(`${text}|${detail}`);
     "#;
     let expected = "Node 1 leads|term 2\nNode 4 was added as a learner|\nNode 4 stopped responding|\n\
                     Nodes 2, 3: <b>|ended after 5 s\n\
                     Node 2 took over from node 1, which gave way: its disk is full|term 3\nNode 1 stopped responding|\n\
-                    Node 4 was removed|\n";
+                    Node 4 was removed|\nNode 3 was elected in 1 group without a leader|\n\
+                    Node 3 gave way in 40 groups: its disk is full|\n";
     prints(cases, expected).await;
 }
 

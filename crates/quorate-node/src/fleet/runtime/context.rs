@@ -14,6 +14,7 @@ use quorate_log::shared::{Position, SharedLog};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::driver::checkpoint::Checkpoints;
+use super::leader_changes::LeaderChanges;
 use super::links::{Links, ResponseTarget, UnreachableNodes};
 use super::scheduling::{DropQueue, PermitQueue, ReplicaQueue, ReplicaSemaphore, Workers};
 use super::transfers::OutgoingSnapshot;
@@ -128,6 +129,7 @@ pub(crate) struct DriverContext {
     /// last reference. So they are [disposed of](Self::dispose) only when no other reference is left.
     pub(crate) ended: Vec<(Key, Arc<ReplicaState>)>,
     pub(crate) counters: Counters,
+    pub(crate) leader_changes: LeaderChanges,
     /// From when an election counts as another [failover](Counters::failovers).
     pub(crate) next_failover: Time,
     /// The followers that lacked entries at the last status, by the keys of their leaders.

@@ -46,6 +46,7 @@ use self::superseded::Superseded;
 use super::context::{
     CallOrigin, DriverContext, JobResult, MainComponents, NO_REPLICA, Reader, Setup, Synced, UnsyncedWrite,
 };
+use super::leader_changes::LeaderChanges;
 use super::links::{Links, NetworkEvent, PendingRequest};
 use super::reclaim::StoredReplica;
 use super::replica::{CAMPAIGNS_MAX, GroupReplica};
@@ -270,6 +271,7 @@ impl FleetDriver {
             campaigning: ReplicaSemaphore::new(CAMPAIGNS_MAX),
             ended: Vec::new(),
             counters: Default::default(),
+            leader_changes: LeaderChanges::new(inner.history_store.clone()),
             next_failover: Time::ZERO,
             lagging: Default::default(),
             catch_up: Default::default(),
@@ -650,8 +652,10 @@ impl FleetDriver {
         self.context.is_leaving = true;
         let leaders = self.replicas.iter().filter(|(_, replica)| replica.leads());
         for key in leaders.map(|(key, _)| *key).collect::<Vec<_>>() {
-            is_transferring |= self.wake(key, |replica, context| replica.step_down(context)) == Some(true);
+            let transfers = self.wake(key, |replica, context| replica.step_down(context, "it is stopping"));
+            is_transferring |= transfers == Some(true);
         }
+        self.context.leader_changes.report_all();
         is_transferring
     }
 
@@ -739,6 +743,7 @@ impl FleetDriver {
         self.expire_receptions();
         self.context.counters.beats += self.context.links.tick(now);
 
+        self.context.leader_changes.report_due(now);
         self.check_disk();
         self.count_memory();
         if std::mem::take(&mut self.has_log_changed) {

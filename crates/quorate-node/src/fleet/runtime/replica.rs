@@ -59,6 +59,7 @@ use self::snapshot_receiving::Receiving;
 use self::snapshot_sending::Withholding;
 use self::space::{GroupSpace, ReserveClaim};
 use self::status::WriteRate;
+pub(crate) use self::steering::OUTVOTED;
 use self::steering::Steering;
 use self::takeover::Takeover;
 use self::writes::Unwritten;
@@ -67,6 +68,7 @@ use crate::fleet::model::catalog::{CatalogCommand, GroupPlan};
 use crate::fleet::model::entry::{EntryHeader, EntryKind, Key, LeaderId, ReplicaId};
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::ReplicaResponse;
+use crate::fleet::runtime::leader_changes::LeaderChange;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::StateError;
 
@@ -277,7 +279,7 @@ impl GroupReplica {
             && self.reads.is_empty()
     }
 
-    fn run_timers(&mut self, context: &DriverContext) {
+    fn run_timers(&mut self, context: &mut DriverContext) {
         let now = context.now;
         self.steer(context);
         self.elections.run_first_campaign(&mut self.core, &context.setup.host, now);
@@ -315,7 +317,7 @@ impl GroupReplica {
         // The core lets a leader that has become a learner go on leading.
         let learners = self.core.effective_membership().membership.learners();
         if learners.contains(self.core.id()) && !self.core.is_changing() {
-            self.step_down(context);
+            self.step_down(context, "its replica has become a learner");
         }
 
         if let Some(plan) = &self.plan
@@ -360,7 +362,12 @@ impl GroupReplica {
                 self.elections.count_election(&self.core, counters, next_failover, *now);
                 self.elections.back_off(&self.core, &setup.host, *now);
             }
-            Event::Leading(_) => self.elections.end_campaign(),
+            Event::Leading(_) => {
+                if self.elections.is_failover() {
+                    context.leader_changes.note(context.now, self.group, LeaderChange::TookOver);
+                }
+                self.elections.end_campaign();
+            }
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
                 self.end_leadership(context);

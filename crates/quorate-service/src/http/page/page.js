@@ -339,6 +339,12 @@ function story() {
       case "responds":
         if (silent.delete(member)) add("member", `Node ${member} responds again`);
         break;
+      case "gave_groups_away":
+        add("member", `Node ${run.node} gave way in ${counted(event.count, "group")}: ${event.reason}`);
+        break;
+      case "took_groups_over":
+        add("member", `Node ${run.node} was elected in ${counted(event.count, "group")} without a leader`);
+        break;
       case "moved":
         add("member", `${counted(event.moves, "move")} of replicas or leaders ended`);
         break;

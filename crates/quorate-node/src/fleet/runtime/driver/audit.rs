@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::FleetDriver;
 use crate::fleet::model::entry::Key;
+use crate::fleet::runtime::replica::OUTVOTED;
 use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::error::StateError;
 use crate::verify::{LocalReplica, ReplicaFilter};
@@ -43,7 +44,7 @@ impl FleetDriver {
             }
             AuditRequest::Sideline(key, caller) => {
                 if !self.context.main.local.state().divergences.serves(key) {
-                    self.wake(key, |replica, context| replica.step_down(context));
+                    self.wake(key, |replica, context| replica.step_down(context, OUTVOTED));
                 }
                 let _ = caller.send(self.replicas.contains_key(&key) || self.absent.contains_key(&key));
             }

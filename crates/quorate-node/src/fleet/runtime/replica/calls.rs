@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorate_core::Refusal;
 use quorate_core::log::next_index;
 
-use super::GroupReplica;
 use super::proposers::Admission;
+use super::{GroupReplica, OUTVOTED};
 use crate::fleet::model::entry::{EntryHeader, EntryKind, LeaderId, ProposalId};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::runtime::context::{CallOrigin, DriverContext, Reader};
@@ -68,7 +68,7 @@ impl GroupReplica {
     }
 
     /// On a leader: proposes to evict all sessions of clients but the newest ones.
-    pub(crate) fn evict_sessions(&mut self, context: &DriverContext, keep: usize) {
+    pub(crate) fn evict_sessions(&mut self, context: &mut DriverContext, keep: usize) {
         if self.refusal(context, true).is_none()
             && let Ok(id) = self.core.propose(context.now, 1)
         {
@@ -90,13 +90,13 @@ impl GroupReplica {
     }
 
     /// Why this replica accepts no command now. It may also start a remedy: a leadership transfer, or a snapshot.
-    fn refusal(&mut self, context: &DriverContext, frees_space: bool) -> Option<CallOutcome> {
+    fn refusal(&mut self, context: &mut DriverContext, frees_space: bool) -> Option<CallOutcome> {
         if let Some(refusal) = self.core.refusal(context.now) {
             return Some(outcome_of(&refusal));
         }
         // A verification has outvoted this replica's state, so its responses may be wrong.
         if !context.serves(self.key()) {
-            self.step_down(context);
+            self.step_down(context, OUTVOTED);
             return Some(CallOutcome::NotLeader(None));
         }
         if self.give_way_if_unhealthy(context) {

@@ -94,6 +94,10 @@ impl Elections {
         self.permit.is_some()
     }
 
+    pub(super) fn is_failover(&self) -> bool {
+        self.is_failover
+    }
+
     pub(super) fn awaits_permit(&self) -> bool {
         self.is_queued
     }

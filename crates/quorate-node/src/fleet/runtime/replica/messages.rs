@@ -156,7 +156,7 @@ impl GroupReplica {
     ///
     /// Each voter takes over once. If all differ from their past, they would otherwise pass the leadership around forever, and the replica
     /// that lags would never catch up.
-    fn withholds_snapshot(&mut self, context: &DriverContext) -> bool {
+    fn withholds_snapshot(&mut self, context: &mut DriverContext) -> bool {
         if !contains_mismatch(&self.core, &self.machine, &self.snapshots) {
             return false;
         }
@@ -165,7 +165,7 @@ impl GroupReplica {
         let term = self.core.vote().leader_id.term;
         let is_early = search.is_early(&self.core, context.now);
 
-        let target = self.step_down_except(context, search.tried());
+        let target = self.step_down_except(context, search.tried(), "its snapshot has a replay mismatch");
         search.note_offer(term, target);
         self.withholding = Some(search);
         is_early || target.is_some()

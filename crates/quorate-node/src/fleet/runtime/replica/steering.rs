@@ -14,6 +14,7 @@ use super::moves::is_ready;
 use super::{GroupReplica, is_recent};
 use crate::fleet::model::entry::ReplicaId;
 use crate::fleet::runtime::context::DriverContext;
+use crate::fleet::runtime::leader_changes::LeaderChange;
 use crate::leadership::eligibility::stalls::{APPLY_STALL_TIMEOUTS, APPLY_SUSPECT_TIMEOUTS};
 use crate::leadership::policy::{
     Candidacy, Fitness, FollowerDecision, FollowerView, Hold, LeaderDecision, LeaderView, Mark, Position,
@@ -25,6 +26,9 @@ const DECLINED_TIMEOUTS: u32 = 16;
 
 /// Election timeouts for which a leader that has resigned lets the others elect. No report tells it whether its successor still runs.
 const RESIGNED_TIMEOUTS: u32 = 8;
+
+/// The reason to give way of a leader whose responses may be wrong.
+pub(crate) const OUTVOTED: &str = "a verification has outvoted its state";
 
 const HEALTHY: Fitness = Fitness { service: Service::Writes, is_sound: true, is_quick: true, priority: 0 };
 
@@ -42,7 +46,7 @@ pub(super) struct Steering {
 
 impl GroupReplica {
     /// Decides in a turn. A healthy leader without a preferred rival, and a follower whose timer is not due, skip that.
-    pub(super) fn steer(&mut self, context: &DriverContext) {
+    pub(super) fn steer(&mut self, context: &mut DriverContext) {
         if self.leads() {
             let has_rival = self.preferred().is_some_and(|preferred| preferred != self.replica_id());
             if has_rival || self.is_steering() || context.is_stalled || self.space().has_full_peer(context) {
@@ -67,20 +71,21 @@ impl GroupReplica {
     }
 
     /// On a leader with a new command: gives way if it is unhealthy, and the policy agrees. Returns whether it does.
-    pub(super) fn give_way_if_unhealthy(&mut self, context: &DriverContext) -> bool {
+    pub(super) fn give_way_if_unhealthy(&mut self, context: &mut DriverContext) -> bool {
         self.health(context, APPLY_STALL_TIMEOUTS).service < Service::Writes && self.steer_leader(context)
     }
 
     /// Transfers the leadership to the best other voter. Returns whether a transfer is in progress.
-    pub(crate) fn step_down(&mut self, context: &DriverContext) -> bool {
-        self.step_down_except(context, &[]).is_some()
+    pub(crate) fn step_down(&mut self, context: &mut DriverContext, reason: &'static str) -> bool {
+        self.step_down_except(context, &[], reason).is_some()
     }
 
     /// The same without some voters. Returns the target of the transfer in progress.
     pub(super) fn step_down_except(
         &mut self,
-        context: &DriverContext,
+        context: &mut DriverContext,
         excluded: &[ReplicaId],
+        reason: &'static str,
     ) -> Option<ReplicaId> {
         if let Some(target) = self.core.leading()?.transferring_to() {
             return Some(*target);
@@ -93,6 +98,7 @@ impl GroupReplica {
         else {
             return None;
         };
+        context.leader_changes.note(context.now, self.group, LeaderChange::GaveWay(reason));
         self.core.transfer(context.now, target);
         Some(target)
     }
@@ -119,7 +125,7 @@ impl GroupReplica {
     }
 
     /// Returns whether this leader gives way.
-    fn steer_leader(&mut self, context: &DriverContext) -> bool {
+    fn steer_leader(&mut self, context: &mut DriverContext) -> bool {
         let now = context.now;
         let timeout = self.core.options().election_timeout_max;
         let known = self.steering.as_ref().and_then(|steering| steering.mark);
@@ -139,17 +145,30 @@ impl GroupReplica {
 
         let (LeaderDecision::Transfer(to) | LeaderDecision::Resign(to)) = decision else { return false };
         steering.hold = view.hold_after(to, now, timeout);
-        let successor_fitness =
-            view.voters.iter().find(|it| it.id == to).map_or(Fitness::UNFIT, |it| it.reported);
-        // Thousands of groups may give way at once.
-        tracing::debug!(group = self.group, ?decision, own = ?view.fitness(), ?successor_fitness, "the leader gives way");
         if decision == LeaderDecision::Transfer(to) {
             self.core.transfer(now, to);
         } else {
             steering.has_resigned = true;
             self.core.give_way();
         }
+
+        let reason = self.reason(context, &view, to);
+        context.leader_changes.note(now, self.group, LeaderChange::GaveWay(reason));
         true
+    }
+
+    /// Why the policy has chosen this successor.
+    fn reason(&self, context: &DriverContext, view: &LeaderView<ReplicaId>, to: ReplicaId) -> &'static str {
+        let serves_better =
+            view.voters.iter().any(|it| it.id == to && it.reported.service > view.fitness().service);
+        match view.health.service {
+            _ if !serves_better => "another voter is preferred",
+            Service::Nothing if context.is_stalled => "its log hangs",
+            Service::Nothing if !context.serves(self.key()) => OUTVOTED,
+            Service::Nothing => "its state applies nothing",
+            Service::Reads => "its disk is full",
+            Service::Writes => "it reaches too few voters with disk space",
+        }
     }
 
     /// Lets an unhealthy follower wait, so that a healthy one is elected.
