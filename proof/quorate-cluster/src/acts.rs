@@ -45,7 +45,7 @@ verbs! {
     // Each sync of the machine waits.
     Hang "hang <target>" ALL,
     // Each sync of its state and its snapshots waits. The log goes on.
-    HangState "hang-state <target>" ONE_GROUP,
+    HangState "hang-state <target>" &[Server, Service, Fleet],
     // Each sync takes this long. Some sequences have a failover while syncs take up to two election timeouts on all machines.
     Slow "slow <target> sync=<0..10000>ms" ALL,
     // A node can open no file.
@@ -338,6 +338,8 @@ verbs! {
     FleetFailover "failover groups=<n> dies=<node> step=<n>us" &[Fleet],
     // Checks `Commits` and `Explains` for each group, if none has changed since the last check.
     FleetProgress "progress" &[Fleet],
+    // As `flicker` above, for each group, if none has changed since the last check.
+    FleetFlicker "flicker <node> period=<500..10000>ms" &[Fleet],
     // All nodes, or this one, run on disk from now on. After `form`, they restart with their directories.
     FleetOnDisk "on-disk [<node>]" &[Fleet],
     // Before `form`: nodes have the default limits and large disks, instead of small ones from the seed.

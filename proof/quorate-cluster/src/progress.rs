@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 pub(crate) const COMMIT_TIMEOUTS: u32 = 20;
 /// Time after that for which the leader must stay.
 pub(crate) const STAY_TIMEOUTS: u32 = 16;
+/// Time for which a machine flickers.
+pub(crate) const FLICKER_TIMEOUTS: u32 = 45;
 /// Time without a commit after which a node explains that.
 pub(crate) const EXPLAIN_TIMEOUTS: u32 = 20;
 /// Time for which a leader is observed beside a preferred voter that is unfit.

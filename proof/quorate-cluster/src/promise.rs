@@ -31,7 +31,8 @@ pub(crate) enum Promise {
     /// Or the last wave of `storm` completes less than one second of the
     /// bandwidth, or more than two seconds of it time out in all waves.
     ///
-    /// Fleet: for 20 s, four writes of 5 kB in a row do not commit through each voter of a group's working quorum.
+    /// Fleet: for 20 s, four writes of 5 kB in a row do not commit through each voter of a group's working quorum, or none
+    /// does during `flicker`.
     Commits,
     /// Servers and services: a conditional write has an effect although its condition is not met, or none although it is.
     Conditions,

@@ -14,7 +14,7 @@ use crate::acts::{Act, Verb};
 use crate::faults::Faults;
 use crate::fleet::MACHINES;
 use crate::fleet::clients::Clients;
-use crate::fleet::on_disk::engines;
+use crate::fleet::on_disk::{ENGINE, engines};
 use crate::fleet::program::{DATA, Machine, Program, install_certificate};
 use crate::fleet::record::{self, count};
 use crate::promise::{Promise, Verdict, Violation};
@@ -279,6 +279,12 @@ impl<'a> Cluster<'a> {
         healthy.map(|(id, _)| *id).collect()
     }
 
+    /// Nodes that run and can store entries, whatever their states and their links are.
+    pub(crate) fn storing(&self) -> BTreeSet<Machine> {
+        let storing = self.nodes.iter().filter(|(id, node)| self.has_working_log(**id) && !node.is_full);
+        storing.map(|(id, _)| *id).collect()
+    }
+
     /// Whether full disks are the only faults.
     pub(crate) fn is_only_full(&self) -> bool {
         self.nodes.keys().all(|id| self.works(*id))
@@ -338,15 +344,19 @@ impl<'a> Cluster<'a> {
 
     /// Whether a node runs and its disk works. Ignores its links.
     pub(crate) fn can_answer(&self, id: Machine) -> bool {
+        self.has_working_log(id) && !record::faults(|faults| faults.of(id).state_hangs)
+    }
+
+    fn has_working_log(&self, id: Machine) -> bool {
         let runs = |node: &Node| {
             node.process.is_alive() && !node.is_halted && !node.is_stopping && !node.loses_power
         };
         self.nodes.get(&id).is_some_and(runs)
             && !record::with(|record| record.failed.contains(&id))
-            && record::faults(|faults| faults.of(id).has_working_disk())
+            && record::faults(|faults| faults.of(id).has_working_log())
     }
 
-    fn impose(&mut self) {
+    pub(crate) fn impose(&mut self) {
         let faults = record::faults(|faults| faults.clone());
         simulation::impose(
             self.world,
@@ -355,6 +365,10 @@ impl<'a> Cluster<'a> {
             &Vec::from_iter((1..=self.last_node).map(|id| (id, DATA))),
         );
         for (id, node) in &mut self.nodes {
+            if faults.of(*id).state_hangs {
+                node.machine.set_sync_time(format!("{DATA}/snapshots"), Duration::MAX);
+                node.machine.set_sync_time(ENGINE, Duration::MAX);
+            }
             let since = node.without_files_since.unwrap_or_else(Instant::now);
             node.without_files_since = faults.of(*id).lacks_descriptors.then_some(since);
         }

@@ -111,6 +111,12 @@ fn draw_in_memory(seed: u64, is_large: bool) -> Acts {
         }
         draw.acts.extend(later);
     }
+    let mut unfit = SeededRng::of(seed, 0, 10);
+    if unfit.chance(1, 3) {
+        let usual = std::mem::replace(&mut draw.random, Random::new(unfit.below(u64::MAX)));
+        draw.unfit_voters();
+        draw.random = usual;
+    }
     draw.upgrade(&mut SeededRng::of(seed, 0, 5), size);
     draw.connections(&mut SeededRng::of(seed, 0, 3));
     // Last, because each later check would have to visit the crowd.
@@ -134,6 +140,28 @@ fn draw_in_memory(seed: u64, is_large: bool) -> Acts {
 }
 
 impl Draw {
+    /// Two or three lasting faults that decide who should lead a group, maybe beside a node that flickers.
+    fn unfit_voters(&mut self) {
+        let (leader, group) = (self.node(), self.group());
+        let [first, second] = self.lead(leader, group);
+        self.add_one_of([Verb::Clients, Verb::Rest], &[]);
+        for _ in 0..2 + self.random.below(2) {
+            let (one, other) =
+                self.random.pick([(leader, first), (leader, second), (first, leader), (first, second)]);
+            match self.random.below(10) {
+                0..3 => self.add(Verb::HangState, &[one]),
+                3..6 => self.add(Verb::Cut, &[one, other]),
+                6 => self.add(Verb::DropLarge, &[one, other]),
+                _ => self.add_one_of([Verb::Hang, Verb::Fill, Verb::Kill], &[one]),
+            }
+        }
+        if self.chance(2) {
+            let (victim, period) = (self.node(), self.random.pick([700, 2000, 5000]));
+            self.add(Verb::FleetFlicker, &[victim, period]);
+        }
+        self.script("progress, check");
+    }
+
     /// Faults of a leader whose group lives on coalesced heartbeats alone. Their rules matter only around the end of its lease.
     fn quiesced_leader(&mut self) {
         let (leader, group) = (self.node(), self.group());

@@ -28,7 +28,7 @@ use crate::promise::{Promise, Verdict, ensure};
 use crate::simulation::events::with_log;
 use crate::simulation::{address, here};
 
-const ENGINE: &str = "/data/groups/state";
+pub(super) const ENGINE: &str = "/data/groups/state";
 /// The error of `engine-error`.
 pub(crate) const INJECTED: &str = "the engine has an injected error";
 /// The groups that `checkpoint` writes to.

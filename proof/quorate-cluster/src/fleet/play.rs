@@ -229,6 +229,7 @@ impl Play<'_> {
             Verb::FailInTurn => self.fail_in_turn(act).await?,
             Verb::StandStill => self.stand_still(first, act.has("by=panic")).await?,
             Verb::FleetProgress => self.progress().await?,
+            Verb::FleetFlicker => self.flicker(first, Duration::from_millis(second)).await?,
             Verb::Stall => self.stall_moves().await?,
             Verb::AwaitMove => self.await_move().await?,
             Verb::Balanced => self.balanced().await?,

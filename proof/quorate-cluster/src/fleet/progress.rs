@@ -1,23 +1,24 @@
-//! The act [`progress`](crate::progress) for each group of a fleet.
+//! The acts [`progress`](crate::progress) and `flicker` for each group of a fleet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate_node::fleet::{GroupId, GroupStatus, Placement};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::faults::LookupFault;
+use crate::acts::Verb;
+use crate::faults::{Faults, LookupFault};
 use crate::fleet::checks::{answer, settled_groups, unless, within};
 use crate::fleet::ledger::Load;
 use crate::fleet::play::Play;
 use crate::fleet::program::{Machine, machine_of, renamed};
 use crate::fleet::record::{self, count};
 use crate::progress::{
-    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, PREFERRED_TIMEOUTS, STAY_TIMEOUTS, STREAK, VALUE_BYTES,
-    in_working_quorum,
+    COMMIT_TIMEOUTS, EXPLAIN_TIMEOUTS, FLICKER_TIMEOUTS, PREFERRED_TIMEOUTS, STAY_TIMEOUTS, STREAK,
+    VALUE_BYTES, in_working_quorum,
 };
-use crate::promise::{Promise, Verdict, ensure};
+use crate::promise::{Promise, Verdict, Violation, ensure};
 
 /// The default maximum election timeout.
 const ELECTION_MAX: Duration = Duration::from_secs(1);
@@ -25,8 +26,7 @@ const ELECTION_MAX: Duration = Duration::from_secs(1);
 impl Play<'_> {
     /// Needs the placements of the last check, so it does nothing if groups have changed since.
     pub(crate) async fn progress(&self) -> Verdict {
-        let has_stopped = record::with(|record| !record.poisoned.is_empty() || !record.skips.open.is_empty());
-        if !self.is_settled || has_stopped || !self.bloated.is_empty() || !self.has_catalog().await {
+        if !self.is_predictable().await {
             return Ok(());
         }
         let judge =
@@ -34,9 +34,75 @@ impl Play<'_> {
         try_join_all(settled_groups().into_iter().map(judge)).await.map(drop)
     }
 
+    /// Isolates a node and mends its links in turn, while the other faults last. The others must not stall beyond the promise.
+    pub(crate) async fn flicker(&mut self, victim: Machine, period: Duration) -> Verdict {
+        if !self.is_predictable().await {
+            return Ok(());
+        }
+        let lasting = record::faults(|faults| faults.clone());
+        self.fault(Verb::Isolate, victim, 0);
+        let isolated = record::faults(|faults| faults.clone());
+
+        let begun = Instant::now();
+        let mut last_commits = BTreeMap::new();
+        for (group, placed) in settled_groups().into_iter().filter(|(_, placed)| placed.copies.is_none()) {
+            last_commits
+                .extend(self.working_voters(&placed.voters).into_iter().map(|node| ((group, node), begun)));
+        }
+
+        while begun.elapsed() < ELECTION_MAX * FLICKER_TIMEOUTS {
+            let is_isolated = (begun.elapsed().as_millis() / period.as_millis()).is_multiple_of(2);
+            self.switch_faults(if is_isolated { &isolated } else { &lasting });
+
+            let sent = Instant::now();
+            let write = async |(&(group, node), last_commit): (&(GroupId, Machine), &mut Instant)| {
+                let stall = sent - *last_commit;
+                match self.write_large(node, group).await {
+                    Ok(()) => *last_commit = Instant::now(),
+                    Err(why) if stall > ELECTION_MAX * COMMIT_TIMEOUTS => {
+                        let what = format!("node {victim} flickers, and after {stall:?} {why}");
+                        return self.explained(group, Err(Violation(Promise::Commits, what))).await;
+                    }
+                    Err(_) => {}
+                }
+                Ok(())
+            };
+            try_join_all(last_commits.iter_mut().map(write)).await?;
+            sleep(ELECTION_MAX / 2).await;
+        }
+
+        count("progress: voters that wrote beside a flickering node", last_commits.len() as u64);
+        self.switch_faults(&lasting);
+        Ok(())
+    }
+
+    fn switch_faults(&mut self, to: &Faults) {
+        record::faults(|faults| faults.clone_from(to));
+        self.cluster.impose();
+    }
+
+    async fn is_predictable(&self) -> bool {
+        let has_stopped = record::with(|record| !record.poisoned.is_empty() || !record.skips.open.is_empty());
+        self.is_settled && !has_stopped && self.bloated.is_empty() && self.catalog_works().await
+    }
+
+    async fn catalog_works(&self) -> bool {
+        let nodes = BTreeSet::from_iter(self.cluster.ids());
+        let all_vote = self.catalog_voters_min() == nodes.len();
+        all_vote && !self.working_voters(&nodes).is_empty() || self.has_catalog().await
+    }
+
+    /// The voters with a sound state that are in a working quorum.
+    fn working_voters(&self, voters: &BTreeSet<Machine>) -> BTreeSet<Machine> {
+        let storing = Vec::from_iter(voters & &self.cluster.storing());
+        let is_majority = |some: &[Machine]| some.len() * 2 > voters.len();
+        let working = in_working_quorum(&storing, is_broken, is_majority);
+        working.into_iter().filter(|node| self.cluster.can_answer(*node)).collect()
+    }
+
     async fn progress_of(&self, group: GroupId, placed: &Placement) -> Verdict {
         let healthy = Vec::from_iter(&placed.voters & &self.cluster.healthy());
-        let working = in_working_quorum(&healthy, is_broken, |some| some.len() * 2 > placed.voters.len());
+        let working = self.working_voters(&placed.voters);
         let term_to_keep = self.term_to_keep(group, placed, &working).await;
         let deadline = Instant::now() + ELECTION_MAX * COMMIT_TIMEOUTS;
         let commits = async || self.commits(group, placed, &working).await;
@@ -105,7 +171,8 @@ impl Play<'_> {
 
     async fn newest_status(&self, group: GroupId, voters: &BTreeSet<Machine>) -> Option<GroupStatus> {
         let statuses = join_all(voters.iter().map(|node| self.group_status(*node, group))).await;
-        statuses.into_iter().flatten().max_by_key(|status| status.term)
+        // A voter may know the term, and have no link to its leader.
+        statuses.into_iter().flatten().max_by_key(|status| (status.term, status.leader.is_some()))
     }
 
     /// Writes through each voter of a working quorum. `false` if the promise does not cover this group.

@@ -6,12 +6,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::acts::{Act, Verb};
-use crate::progress::{COMMIT_TIMEOUTS, STAY_TIMEOUTS};
+use crate::progress::{COMMIT_TIMEOUTS, FLICKER_TIMEOUTS, STAY_TIMEOUTS};
 use crate::promise::{Trouble, fail};
 use crate::server::world::World;
-
-/// Time for which a machine flickers.
-const FLICKER_TIMEOUTS: u32 = 45;
 
 impl World {
     /// Checks that the leader stays from this time on, unless a preferred voter takes over.
