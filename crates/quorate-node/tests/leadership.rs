@@ -159,6 +159,19 @@ fn the_history_sums_up_why_groups_have_changed_their_leaders() {
         world.mend(address(from), address(to));
     }
     assert_eq!(sum_after_a_while("gave_groups_away", preferred), before + 3);
+
+    let (process, first) = &nodes[0];
+    let moved = world.block_in(process, async { first.place(3, Placement::voters([2, 3])).await });
+    moved.unwrap().unwrap();
+    assert_eq!(sum_after_a_while("gave_groups_away", Some("its replica has been removed")), 1);
+
+    // Node 1 must send its last events, although it does not lead the catalog.
+    let stopped = world.block_in(process, async {
+        first.node().transfer_leader(2).await.unwrap();
+        first.shutdown().await;
+    });
+    stopped.unwrap();
+    assert_eq!(sum_after_a_while("gave_groups_away", Some("it is stopping")), 2);
 }
 
 /// The leader reaches only 2, whose disk is full, and 3, whose snapshots hang.

@@ -100,6 +100,17 @@ impl HistoryStore {
         self.ask_members(Duration::MAX, within).await.into_iter().for_each(|received| self.learn(received));
     }
 
+    /// Sends the newest records to all members, because this node is about to stop.
+    pub(crate) async fn bequeath(&self, within: Duration) {
+        let Some(news) = self.news() else { return };
+        let membership = self.local.metrics().membership_config;
+        let others = membership.nodes().filter(|(id, _)| **id != self.local.id());
+        let send = |(id, member): (&_, _)| {
+            self.peers.ask::<calls::Health>((*id, member), Some(news.clone()), within)
+        };
+        join_all(others.map(send)).await;
+    }
+
     /// The newest records of this node, for the other members. `None` while it is idle.
     pub(crate) fn news(&self) -> Option<History> {
         let (kept, now_ms) = (self.kept(), self.now_ms());

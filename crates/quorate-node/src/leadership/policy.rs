@@ -110,8 +110,7 @@ pub(crate) enum Position {
     Lagging,
     /// It lacks only a few entries.
     Close,
-    /// It has also responded since the mark, has stored all entries before it, and its report is current. So it has not just failed, and
-    /// its disk does not hang.
+    /// It has also responded since the mark, and has stored all entries before it. So it has not just failed, and its disk does not hang.
     Confirmed,
 }
 

@@ -57,7 +57,7 @@ pub(crate) struct ReceivedReport {
     pub(crate) log: Option<LogId>,
     /// Since when its capability has been the same.
     pub(crate) since: Instant,
-    pub(crate) made: Instant,
+    made: Instant,
 }
 
 /// What this node knows about the others.
@@ -193,6 +193,11 @@ impl Reports {
             let inquirers = knowledge.neighbours.iter().filter(|(id, _)| inquires(*id));
             partners.extend(inquirers.map(|(id, neighbour)| (*id, neighbour.member.clone())));
             partners.extend(voters.filter(|(id, _)| *id != self.local.id()));
+        }
+
+        if partners.is_empty() {
+            // Nothing renews these reports, and the probes end too. A leader would compare old fitness with links that it cannot prove.
+            self.knowledge.lock().reports.retain(|_, received| received.report.inquires);
         }
 
         replace_if_changed(&self.own, report);

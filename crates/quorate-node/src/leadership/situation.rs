@@ -146,7 +146,7 @@ impl Observer {
                 reported,
                 reported_since: received.map(|received| self.time_of(received.since)),
                 responds: follower.responds,
-                position: self.position(follower, received, log_end, replica, mark),
+                position: self.position(follower, log_end, replica, mark),
                 log_end,
             }
         };
@@ -311,14 +311,7 @@ impl Observer {
         others.map(|id| (id, follower(id))).collect()
     }
 
-    fn position(
-        &self,
-        follower: &Follower,
-        received: Option<&ReceivedReport>,
-        log_end: u64,
-        replica: &ReplicaFacts,
-        mark: Mark,
-    ) -> Position {
+    fn position(&self, follower: &Follower, log_end: u64, replica: &ReplicaFacts, mark: Mark) -> Position {
         if !follower.is_supplied {
             return if log_end >= mark.committed_end { Position::Apart } else { Position::Stranded };
         }
@@ -329,11 +322,8 @@ impl Observer {
         }
 
         let has_responded = follower.acknowledged.is_some_and(|sent| self.time_of(sent) >= mark.at);
-        // A report outlasts the inquiry that brought it, and the voter may have begun to stop since.
-        let is_current = received.is_none_or(|it| it.made.elapsed() < self.local.timeouts().heartbeat);
-        let has_stored = follower.matched_end >= mark.log_end;
         // The next leader would not know the goal of a joint configuration.
-        if has_responded && is_current && has_stored && !replica.is_changing_members {
+        if has_responded && follower.matched_end >= mark.log_end && !replica.is_changing_members {
             Position::Confirmed
         } else {
             Position::Close

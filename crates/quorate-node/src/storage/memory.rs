@@ -24,8 +24,8 @@ const STATES_PERCENT: u64 = 50;
 /// The same for the part of a state on disk that is in memory. The caches of its storage engine need the rest.
 const DISK_STATE_PERCENT: u64 = 25;
 
-/// Share of the memory for the whole process without its keys and sessions, if a state reports no size, in percent. All of that may be
-/// the state, which a snapshot doubles.
+/// Share of the memory for the whole process without its keys, its sessions and their copy, if a state reports no size, in percent. All
+/// of that may be the state, which a snapshot doubles.
 const UNSIZED_PERCENT: u64 = STATES_PERCENT / 2;
 
 /// Share of the memory for the whole process, in percent. This limit comes first only if the waste is large.

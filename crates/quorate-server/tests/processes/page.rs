@@ -157,7 +157,7 @@ async fn the_page_lists_each_event_once() {
                     Nodes 2, 3: <b>|ended after 5 s\n\
                     Node 2 took over from node 1, which gave way: its disk is full|term 3\nNode 1 stopped responding|\n\
                     Node 4 was removed|\nNode 3 was elected in 1 group without a leader|\n\
-                    Node 3 gave way in 40 groups: its disk is full|\n";
+                    Node 3 tried to give way in 40 groups: its disk is full|\n";
     prints(cases, expected).await;
 }
 

@@ -370,6 +370,10 @@ impl GroupReplica {
             }
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
+                if !self.core.effective_membership().membership.contains(self.core.id()) {
+                    let change = LeaderChange::GaveWay("its replica has been removed");
+                    context.leader_changes.note(context.now, self.group, change);
+                }
                 self.end_leadership(context);
             }
             Event::Reverted { peer, .. } => {

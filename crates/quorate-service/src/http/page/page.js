@@ -340,7 +340,7 @@ function story() {
         if (silent.delete(member)) add("member", `Node ${member} responds again`);
         break;
       case "gave_groups_away":
-        add("member", `Node ${run.node} gave way in ${counted(event.count, "group")}: ${event.reason}`);
+        add("member", `Node ${run.node} tried to give way in ${counted(event.count, "group")}: ${event.reason}`);
         break;
       case "took_groups_over":
         add("member", `Node ${run.node} was elected in ${counted(event.count, "group")} without a leader`);

@@ -1,5 +1,5 @@
 //! Describes the situation of a replica to the [policy](crate::leadership::policy), and acts on the result. No other file of the fleet
-//! transfers a leadership, resigns, or keeps a replica from campaigning.
+//! transfers a leadership, resigns, or keeps a replica from campaigning. Only a leader that was removed hands over in the core.
 //!
 //! Thousands of groups share their nodes, so groups send no reports of their own. The health of another voter is that of its node, unless
 //! it has declined a transfer. Its links are presumed to work, and its node is asked to probe them only where that is in doubt.
@@ -163,9 +163,9 @@ impl GroupReplica {
             view.voters.iter().any(|it| it.id == to && it.reported.service > view.fitness().service);
         match view.health.service {
             _ if !serves_better => "another voter is preferred",
-            Service::Nothing if context.is_stalled => "its log hangs",
+            Service::Nothing if context.is_stalled => "the disk of its log hangs",
             Service::Nothing if !context.serves(self.key()) => OUTVOTED,
-            Service::Nothing => "its state applies nothing",
+            Service::Nothing => "its state stands still",
             Service::Reads => "its disk is full",
             Service::Writes => "it reaches too few voters with disk space",
         }
