@@ -44,7 +44,7 @@ verbs! {
 
     // Each sync of the machine waits.
     Hang "hang <target>" ALL,
-    // Each sync of its state and its snapshots waits; in a fleet also each command that a group applies. The log goes on.
+    // Each sync of its state and its snapshots waits. The log goes on, and so do the commands of a fleet's groups.
     HangState "hang-state <target>" &[Server, Service, Fleet],
     // Each sync takes this long. Some sequences have a failover while syncs take up to two election timeouts on all machines.
     Slow "slow <target> sync=<0..10000>ms" ALL,

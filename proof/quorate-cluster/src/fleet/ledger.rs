@@ -5,7 +5,6 @@ use std::io::{self, BufRead as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_host::{StoredFile as _, fs};
 use quorate_node::fleet::GroupId;
 use quorate_node::testing::World;
 use quorate_node::{Feed, Snapshot, StateMachine, Time};
@@ -13,11 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::divergence::application::{Mark, Spot, release};
 use crate::fleet::model::View;
-use crate::fleet::program::DATA;
 use crate::fleet::record;
 use crate::fleet::skip::note_fatal;
 use crate::fleet::tickets::Tickets;
-use crate::simulation::here;
 
 /// Size of a block of ballast in a snapshot, in bytes.
 const BLOCK_BYTES: usize = 1 << 10;
@@ -104,10 +101,6 @@ impl StateMachine for Ledger {
 
     fn apply(&mut self, index: u64, command: Command) -> (View, bool) {
         let before = self.view;
-        if here().is_some_and(|node| record::faults(|faults| faults.of(node).state_hangs)) {
-            // The result of this job waits for the folder, which hangs.
-            drop(fs::File::open(format!("{DATA}/snapshots")).and_then(|folder| folder.sync_data()));
-        }
         if command.load == Load::Fatal {
             note_fatal(before.group, index);
         }

@@ -370,10 +370,7 @@ impl GroupReplica {
             }
             Event::SteppedDown(_) => {
                 context.counters.step_downs += 1;
-                if !self.core.effective_membership().membership.contains(self.core.id()) {
-                    let change = LeaderChange::GaveWay("its replica has been removed");
-                    context.leader_changes.note(context.now, self.group, change);
-                }
+                self.note_if_removed(context);
                 self.end_leadership(context);
             }
             Event::Reverted { peer, .. } => {
@@ -401,6 +398,9 @@ impl GroupReplica {
 
     /// Ends a replica that has failed or is removed, and tells all that wait for it.
     pub(crate) fn end(mut self: Box<Self>, context: &mut DriverContext) {
+        if self.leads() {
+            self.note_if_removed(context);
+        }
         self.end_leadership(context);
         self.coalescing.leave(&mut context.links, self.core.id().since);
         self.responses.refuse_all(&mut context.links);

@@ -103,6 +103,14 @@ impl GroupReplica {
         Some(target)
     }
 
+    /// At the end of a leadership: reports it if the core has handed over.
+    pub(super) fn note_if_removed(&self, context: &mut DriverContext) {
+        if !self.core.effective_membership().membership.contains(self.core.id()) {
+            let change = LeaderChange::GaveWay("its replica has been removed");
+            context.leader_changes.note(context.now, self.group, change);
+        }
+    }
+
     /// Whether this replica declines a transfer at once.
     pub(super) fn declines_transfer(&self, context: &DriverContext) -> bool {
         self.health(context, APPLY_SUSPECT_TIMEOUTS) == Fitness::UNFIT || context.is_leaving
