@@ -24,7 +24,7 @@ fn cluster(options: fn(NodeId, Builder) -> Builder) -> TestCluster<Words> {
     cluster
 }
 
-fn fleet<const N: usize>(world: &World, ids: [NodeId; N]) -> [(Process, Fleet<Lines>); N] {
+fn fleet<const N: usize>(world: &World, ids: [u8; N]) -> [(Process, Fleet<Lines>); N] {
     ids.map(|id| {
         let process = world.machine(address(id)).start();
         let started = world.block_in(&process, async {
@@ -167,6 +167,7 @@ fn the_history_sums_up_why_groups_have_changed_their_leaders() {
 
     // Node 1 must send its last events, although it does not lead the catalog.
     let stopped = world.block_in(process, async {
+        first.node().promote(2).await.unwrap();
         first.node().transfer_leader(2).await.unwrap();
         first.shutdown().await;
     });
