@@ -78,6 +78,7 @@ impl World {
             (Verb::RestartProxy, Some(known)) if number != known.machine || is_broken => {
                 _ = known.supporters.remove(&number)
             }
+            (Verb::Flicker, Some(known)) => _ = known.supporters.remove(&number),
             (Verb::RestartProxies, _) => {
                 let is_repeated =
                     elections.outage_end.replace(now).is_some_and(|end| now < end + STABLE_AFTER);
