@@ -159,7 +159,7 @@ impl ForeignNodes {
         }
     }
 
-    /// The reason to stop, if foreign nodes answer at the addresses of a majority of the voters.
+    /// The reason to stop, if nodes of one other cluster answer at the addresses of a majority of the voters.
     ///
     /// One foreign node proves nothing: a member may have lost its disk, or moved. This node and the voters that it is connected with
     /// never count, even if a foreign node has their old address. The majority is a threshold of evidence, not a Raft quorum, so the
@@ -172,7 +172,9 @@ impl ForeignNodes {
         let voters = self.local.state().members().membership.voter_ids().count();
         let others = if voters == 0 { self.seed_addrs.len() } else { voters };
         let foreign_nodes = self.at_members();
-        let (_, cluster) = foreign_nodes.first().filter(|_| foreign_nodes.len() >= majority(others))?.clone();
+        let clusters = || foreign_nodes.iter().map(|(_, cluster)| *cluster);
+        let cluster =
+            clusters().find(|one| clusters().filter(|other| other == one).count() >= majority(others))?;
         // The others may have continued without this node, or this node skips entries that they do not skip.
         let entries = self.local.identity().skipped_entries();
         Some(match entries.is_empty() {
