@@ -115,7 +115,7 @@ impl Play<'_> {
                 self.leader_stays(group, placed, &working).await?;
             }
         } else if !healthy.is_empty() {
-            let explains = async || self.commits_or_explains(group, &healthy).await;
+            let explains = async || self.commits_or_explains(group, &healthy, &placed.voters).await;
             within(ELECTION_MAX * EXPLAIN_TIMEOUTS, Promise::Explains, explains).await?;
         }
         Ok(())
@@ -196,11 +196,18 @@ impl Play<'_> {
         Ok(!working.is_empty())
     }
 
-    async fn commits_or_explains(&self, group: GroupId, voters: &[Machine]) -> Result<(), String> {
-        if join_all(voters.iter().map(|node| self.write_large(*node, group))).await.contains(&Ok(())) {
+    async fn commits_or_explains(
+        &self,
+        group: GroupId,
+        healthy: &[Machine],
+        voters: &BTreeSet<Machine>,
+    ) -> Result<(), String> {
+        if join_all(healthy.iter().map(|node| self.write_large(*node, group))).await.contains(&Ok(())) {
             return Ok(());
         }
-        let statuses = join_all(voters.iter().map(|node| self.group_status(*node, group))).await;
+        // A full leader knows why it refuses, and `status` asks it. The word of a node that is cut off would not arrive.
+        let asked = voters.iter().filter(|node| self.cluster.works(**node));
+        let statuses = join_all(asked.map(|node| self.group_status(*node, group))).await;
         let explains = statuses.iter().flatten().any(|status| status.illness.is_some());
         count("progress: groups that explained a stall", explains.into());
         unless(explains, || "no write commits, and no voter reports a health problem".to_owned())

@@ -73,7 +73,7 @@ impl<'a> GroupSpace<'a> {
 
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
-        if self.snapshots.lacks_space() {
+        if self.snapshots.lacks_space() || self.core.leading().is_some() && !self.has_space(context) {
             return Some(context.setup.node);
         }
         if let Some(peer) = self.leading.peer_without_space() {
