@@ -101,7 +101,7 @@ impl HistoryStore {
     }
 
     /// Sends the newest records to all members, because this node is about to stop.
-    pub(crate) async fn bequeath(&self, within: Duration) {
+    pub(crate) async fn send_news(&self, within: Duration) {
         let Some(news) = self.news() else { return };
         let membership = self.local.metrics().membership_config;
         let others = membership.nodes().filter(|(id, _)| **id != self.local.id());

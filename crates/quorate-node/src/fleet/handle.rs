@@ -180,11 +180,8 @@ impl<S: StateMachine> Fleet<S> {
 
     async fn transfer_groups(&self) {
         let mut budget = self.client.retry_budget(self.client.setup.options.election_timeout_max);
-        let is_transferring = async || self.client.request(DriverRequest::Leave).await == Some(true);
-        if is_transferring().await {
-            while budget.pause().await && is_transferring().await {}
-            self.node().inner().history_store.bequeath(self.client.setup.options.heartbeat_interval).await;
-        }
+        while self.client.request(DriverRequest::Leave).await == Some(true) && budget.pause().await {}
+        self.node().inner().history_store.send_news(self.client.setup.options.heartbeat_interval).await;
     }
 
     /// Stops the node at once. The other nodes elect new leaders as after a crash.

@@ -73,7 +73,8 @@ impl<'a> GroupSpace<'a> {
 
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
-        if self.snapshots.lacks_space() || self.core.leading().is_some() && !self.has_space(context) {
+        // A full leader that the others can do without gives way at the next command.
+        if self.snapshots.lacks_space() || !self.has_space(context) && self.needs_full_voter(context) {
             return Some(context.setup.node);
         }
         if let Some(peer) = self.leading.peer_without_space() {
@@ -99,10 +100,13 @@ impl<'a> GroupSpace<'a> {
 
     /// Whether the voters that have responded recently can commit only with a full one.
     pub(super) fn quorum_lacks_space(&self, context: &DriverContext) -> bool {
-        self.has_full_peer(context)
-            && lacks_space(&self.core.effective_membership().membership, |voter| {
-                self.voter_has_space(context, *voter)
-            })
+        self.has_full_peer(context) && self.needs_full_voter(context)
+    }
+
+    fn needs_full_voter(&self, context: &DriverContext) -> bool {
+        let membership = &self.core.effective_membership().membership;
+        self.core.leading().is_some()
+            && lacks_space(membership, |voter| self.voter_has_space(context, *voter))
     }
 
     pub(super) fn has_full_peer(&self, context: &DriverContext) -> bool {
