@@ -28,6 +28,11 @@ fn waiting_cluster() -> Cluster<Std> {
     cluster.restart(2);
     cluster.node_mut(2).disk_hangs = true;
     cluster.transfer(1, 3);
+    cluster.run(TIMEOUT_MS);
+    // Once it has stored the vote, it responds to heartbeats.
+    cluster.node_mut(2).disk_hangs = false;
+    cluster.flush(2, usize::MAX);
+    cluster.node_mut(2).disk_hangs = true;
     cluster.run(30 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
     cluster
@@ -56,6 +61,16 @@ fn the_predecessor_returns_after_twenty_timeouts_if_that_voter_is_down() {
     cluster.run(19 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(3));
     cluster.run(2 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(1));
+}
+
+#[test]
+fn the_predecessor_returns_after_twenty_timeouts_if_that_voter_is_silent_and_no_request_fails() {
+    let mut cluster = cluster();
+    cluster.restart(2);
+    cluster.node_mut(2).disk_hangs = true;
+    cluster.transfer(1, 3);
+    cluster.run(21 * TIMEOUT_MS);
     assert_eq!(cluster.leader(), Some(1));
 }
 
