@@ -231,7 +231,7 @@ impl<L: RaftLeaderId> Replica<L> {
     fn catches_up(&self, now: Time, leader: &Leader<L>, progress: &Progress<L::Committed>) -> bool {
         let patience = self.options.election_timeout_max.saturating_mul(CATCH_UP_TIMEOUTS);
         let has_gained = now < progress.gained_at.max(leader.since) + patience;
-        // A request may take any time on a slow link. But the caller is slow to report it as lost if the peer has vanished.
+        // A request may take any time while heartbeats pass. But the caller is slow to report it as lost if the peer has vanished.
         let is_alive = progress.acked_time.is_some_and(|acked| now < acked + patience);
         let is_expected = has_gained || is_alive && progress.awaits_first_try();
         progress.matched() < self.log.last() && progress.mode != Mode::Snapshot && is_expected

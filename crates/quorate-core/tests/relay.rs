@@ -55,6 +55,16 @@ fn the_predecessor_returns_when_the_request_to_that_voter_is_lost() {
 }
 
 #[test]
+fn the_predecessor_returns_twenty_timeouts_after_that_voter_has_vanished() {
+    let mut cluster = waiting_cluster();
+    cluster.node_mut(2).paused_until = u64::MAX;
+    cluster.run(19 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(3));
+    cluster.run(2 * TIMEOUT_MS);
+    assert_eq!(cluster.leader(), Some(1));
+}
+
+#[test]
 fn the_predecessor_returns_after_twenty_timeouts_if_that_voter_is_down() {
     let mut cluster = cluster();
     cluster.transfer(1, 3);

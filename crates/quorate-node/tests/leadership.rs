@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::fleet::{Fleet, Placement};
+use quorate_node::fleet::{Fleet, GroupError, Placement};
 use quorate_node::testing::{Process, Program, TestCluster, World};
 use quorate_node::{Builder, NodeId};
 use serde_json::json;
@@ -173,6 +173,35 @@ fn the_history_sums_up_why_groups_have_changed_their_leaders() {
     });
     stopped.unwrap();
     assert_eq!(sum_after_a_while("gave_groups_away", Some("it is stopping")), 2);
+}
+
+#[test]
+fn a_leader_does_not_count_on_the_space_of_a_voter_whose_log_hangs() {
+    let world = World::new(1);
+    let nodes = fleet(&world, [1, 2, 3]);
+    let (process, first) = &nodes[0];
+    let created = world.block_in(process, async {
+        first.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        replica(first, 1, |status| status.leader == Some(1)).await;
+    });
+    created.unwrap();
+
+    let last_of_ten_writes = || {
+        let written = world.block_in(process, async {
+            for _ in 0..9 {
+                drop(first.with_timeout(TIMEOUT).group(1).propose("earlier".to_owned()).await);
+                World::pass(TIMEOUT).await;
+            }
+            first.with_timeout(TIMEOUT).group(1).propose("last".to_owned()).await
+        });
+        written.unwrap()
+    };
+    world.machine(address(2)).set_sync_time("/", Duration::MAX);
+    assert!(last_of_ten_writes().is_ok());
+
+    world.machine(address(3)).disk("/").set_capacity(Some(0));
+    let refused = last_of_ten_writes();
+    assert!(matches!(refused, Err(GroupError::NoSpace { .. })), "{refused:?}");
 }
 
 /// The leader reaches only 2, whose disk is full, and 3, whose snapshots hang.

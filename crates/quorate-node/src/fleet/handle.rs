@@ -165,7 +165,7 @@ impl<S: StateMachine> Fleet<S> {
         Group { client: self.client.clone(), id, state: PhantomData }
     }
 
-    /// Transfers all leaderships, for up to an election timeout, and then stops the node.
+    /// Transfers all leaderships, for up to an election timeout and a heartbeat, and then stops the node.
     pub async fn shutdown(&self) {
         self.transfer_groups().await;
         self.node().shutdown().await;

@@ -73,7 +73,7 @@ impl<'a> GroupSpace<'a> {
 
     /// A node whose lack of space harms this group.
     pub(super) fn node_without_space(&self, context: &DriverContext) -> Option<NodeId> {
-        // A full leader that the others can do without gives way at the next command.
+        // A full leader that the others can do without tries to give way at the next command.
         if self.snapshots.lacks_space() || !self.has_space(context) && self.needs_full_voter(context) {
             return Some(context.setup.node);
         }
@@ -119,13 +119,18 @@ impl<'a> GroupSpace<'a> {
         context.links.health(follower.node).is_full || self.leading.lacks_space(follower)
     }
 
-    /// On a leader: whether a voter has space. `None` if it has not responded recently.
+    /// On a leader: whether a voter has space. `None` if it has not responded recently, or stores nothing.
     pub(super) fn voter_has_space(&self, context: &DriverContext, voter: ReplicaId) -> Option<bool> {
         if voter == *self.core.id() {
             return Some(self.has_space(context));
         }
         let (_, progress) = self.core.leading()?.peers().find(|(peer, _)| **peer == voter)?;
-        is_recent(self.core, context.now, progress.acked_time()).then(|| !self.is_full(context, voter))
+        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries.
+        let stands_still = context.links.health(voter.node).hangs
+            && progress.matched() < self.core.log().last()
+            && !is_recent(self.core, context.now, Some(progress.gained_at()));
+        let stores = is_recent(self.core, context.now, progress.acked_time()) && !stands_still;
+        stores.then(|| !self.is_full(context, voter))
     }
 
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
