@@ -193,7 +193,11 @@ fn unhealthy_groups(survey: &FleetSurvey) -> Vec<UnhealthyGroup> {
     });
 
     let replicas = survey.nodes.iter().flat_map(|(node, status)| status.ill.iter().map(|it| (*node, it)));
-    let faulty = replicas.clone().filter(|(_, replica)| replica.illness != Some(HealthProblem::NoLeader));
+    // The report of a leader that stores nothing must not count as its own cause.
+    let faulty = replicas.clone().filter(|(node, replica)| {
+        ![Some(HealthProblem::NoLeader), Some(HealthProblem::MemberAway { node: *node })]
+            .contains(&replica.illness)
+    });
     let faulty = BTreeSet::from_iter(faulty.map(|(node, replica)| (replica.id, node)));
     let mut reported = BTreeMap::new();
     for (node, replica) in replicas {

@@ -205,8 +205,10 @@ impl Play<'_> {
         if join_all(healthy.iter().map(|node| self.write_large(*node, group))).await.contains(&Ok(())) {
             return Ok(());
         }
-        // A full leader knows why it refuses, and `status` asks it. The word of a node that is cut off would not arrive.
-        let asked = voters.iter().filter(|node| self.cluster.works(**node));
+        // A leader whose disk is full or hangs knows why, and `status` asks it. The word of a node that is cut off would not arrive.
+        let asked = voters.iter().filter(|node| {
+            healthy.iter().any(|other| *node == other || !self.cluster.is_cut(**node, *other))
+        });
         let statuses = join_all(asked.map(|node| self.group_status(*node, group))).await;
         let explains = statuses.iter().flatten().any(|status| status.illness.is_some());
         count("progress: groups that explained a stall", explains.into());

@@ -358,7 +358,7 @@ pub enum HealthProblem {
         /// Committed entries that are not applied.
         entries: u64,
     },
-    /// This node leads, and a member does not respond, or stores no entries.
+    /// This node leads, and a member does not respond, or stores no entries. That may be this node itself.
     MemberAway {
         /// The member.
         node: NodeId,

@@ -205,6 +205,8 @@ impl GroupReplica {
         } else if self.leading.next_wake().is_some_and(|timer| timer.is_overdue(context.main.time.estimate()))
         {
             Some(HealthProblem::TimersOverdue)
+        } else if context.is_stalled && self.leads() {
+            Some(HealthProblem::MemberAway { node: context.setup.node })
         } else if let Some(node) = self.members_away(context).next() {
             Some(HealthProblem::MemberAway { node })
         } else {
