@@ -43,7 +43,7 @@ use self::route::{PENALTY_FACTOR, Route};
 use self::state::ChosenGroup;
 use crate::api::{
     CLUSTER_HEADER, ErrorBody, GroupsReply, IDEMPOTENCY_HEADER, LEADER_HEADER, Outcome, REPLICA_HEADER,
-    StatusReply,
+    REPLICAS_MOVING, StatusReply,
 };
 
 /// Upper limit for the timeout of a request.
@@ -366,8 +366,8 @@ impl<S> Client<S> {
     }
 
     /// Sends the admin request with this name under `/v1/admin/`. Admin requests are idempotent, so they are retried. They have no
-    /// request id: an attempt that is held up on its way may still take effect after a later one was refused. A retry can also undo
-    /// the change of another client in between, such as a later `move-group`.
+    /// request id: if a retry is refused, the outcome of the attempt before it stays unknown. A retry can also undo the change of
+    /// another client in between, such as a later `move-group`.
     ///
     /// # Errors
     ///
@@ -758,11 +758,12 @@ impl AttemptStage {
 }
 
 impl AttemptResults {
-    /// A token may be revoked between two attempts of a change. Its rejection then says nothing about the first one.
+    /// The refusal of a change says nothing about an earlier attempt without a response. The token may have been revoked in between, or
+    /// the second server may belong to another cluster. Only [`REPLICAS_MOVING`] stays, because it says that the change has begun.
     fn qualify(&self, kind: CallKind, error: ClientError) -> ClientError {
         match (error, &self.doubt) {
             (ClientError::Refused(body), Some(doubt))
-                if kind == CallKind::Change && body.code == "unauthorized" =>
+                if kind == CallKind::Change && body.code != REPLICAS_MOVING =>
             {
                 ClientError::OutcomeUnknown {
                     cause: format!("{doubt}; the next attempt was rejected: {}", body.error),

@@ -82,6 +82,21 @@ async fn a_late_response_does_not_lead_to_a_former_leader() {
 }
 
 #[tokio::test]
+async fn a_refused_retry_leaves_the_outcome_of_a_change_unknown() {
+    let in_doubt = serve(async |_| StatusCode::BAD_GATEWAY.into_response()).await;
+    let refusing = serve(async |_| rejection(StatusCode::CONFLICT, "unknown_node")).await;
+
+    let first = Client::<()>::new([refusing.clone()], LONG).admin::<()>("replace", &()).await;
+    assert!(matches!(first, Err(ClientError::Refused(_))), "{first:?}");
+
+    let retry = Client::<()>::new([in_doubt, refusing], LONG).admin::<()>("replace", &()).await;
+    assert!(
+        matches!(&retry, Err(ClientError::OutcomeUnknown { cause }) if cause.ends_with("unknown_node")),
+        "{retry:?}"
+    );
+}
+
+#[tokio::test]
 async fn a_request_stays_at_a_slow_leader() {
     let (probes, requests) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicUsize::new(0)));
     let (seen, counter) = (probes.clone(), requests.clone());
