@@ -7,13 +7,12 @@
 //! 2. A voter refuses the pre-vote of a later successor with the same log, and wins itself. A greater log goes first as always.
 //! 3. A voter that grants a pre-vote gives up its own turn.
 //! 4. A voter asks again if a later successor refuses. That one may notice the loss a moment later.
-//! 5. A leader that was elected before an earlier successor in the same term wins that rival back at once.
 //!
 //! Turns alone would split the vote where a message takes longer than a turn; rules 2 and 3 prevent that. If the order elects no leader,
 //! for example because the first successor reaches too few voters, the random election timeouts follow. A request without a response is
 //! not repeated earlier: the network may have failed for all members, and the leader would lose the race when it returns.
 //!
-//! The rules only concern pre-votes and the time of a campaign, so safety does not depend on them. Lease reads do depend on the end of the promise.
+//! The rules only concern pre-votes, so safety does not depend on them. Lease reads do depend on the end of the promise.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -267,9 +266,11 @@ impl<L: RaftLeaderId> Replica<L> {
         }
     }
 
-    /// Rule 5. Among more than three voters, a later successor can be elected before it gets the request of an earlier one, for example
-    /// because that one must open its connections first. Where a term may have several leaders, the loser then has the greater vote. It
-    /// rejects the leader, and its clients wait, until the leader [outbids](Self::outbid) it. That skips a term, so it does not repeat.
+    /// Whether this leader has won its term against a rival, which it then [outbids](Self::outbid) at its next heartbeat.
+    ///
+    /// Among more than three voters, a later successor can be elected before it gets the request of an earlier one, for example because
+    /// that one must open its connections first. Where a term may have several leaders, the loser then has the greater vote. It rejects
+    /// the leader, and its clients wait. The new election skips a term, so it does not repeat.
     pub(crate) fn has_outrun(&self, rival: &Vote<L>) -> bool {
         self.succession.mode != Failover::AfterTimeout && rival.leader_id.term() == self.vote.leader_id.term()
     }
