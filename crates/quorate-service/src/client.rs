@@ -56,6 +56,9 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(3);
 /// Minimum and maximum pause between two attempts.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
+/// The refusals that tell how far a change has come, so that its caller waits and repeats it.
+const AWAITED_CODES: [&str; 3] = [REPLICAS_MOVING, "learner_not_ready", "rule_mismatch"];
+
 /// Client for one cluster. Clones share their connections and the known leader.
 ///
 /// `S` is the state machine of the application. `Client<()>` has what all applications have in common: status, members, backups
@@ -759,11 +762,11 @@ impl AttemptStage {
 
 impl AttemptResults {
     /// The refusal of a change says nothing about an earlier attempt without a response. The token may have been revoked in between, or
-    /// the second server may belong to another cluster. Only [`REPLICAS_MOVING`] stays, because it says that the change has begun.
+    /// the second server may belong to another cluster. Only the [refusals that callers wait out](AWAITED_CODES) stay.
     fn qualify(&self, kind: CallKind, error: ClientError) -> ClientError {
         match (error, &self.doubt) {
             (ClientError::Refused(body), Some(doubt))
-                if kind == CallKind::Change && body.code != REPLICAS_MOVING =>
+                if kind == CallKind::Change && !AWAITED_CODES.contains(&&*body.code) =>
             {
                 ClientError::OutcomeUnknown {
                     cause: format!("{doubt}; the next attempt was rejected: {}", body.error),

@@ -89,11 +89,15 @@ async fn a_refused_retry_leaves_the_outcome_of_a_change_unknown() {
     let first = Client::<()>::new([refusing.clone()], LONG).admin::<()>("replace", &()).await;
     assert!(matches!(first, Err(ClientError::Refused(_))), "{first:?}");
 
-    let retry = Client::<()>::new([in_doubt, refusing], LONG).admin::<()>("replace", &()).await;
+    let retry = Client::<()>::new([in_doubt.clone(), refusing], LONG).admin::<()>("replace", &()).await;
     assert!(
         matches!(&retry, Err(ClientError::OutcomeUnknown { cause }) if cause.ends_with("unknown_node")),
         "{retry:?}"
     );
+
+    let waiting = serve(async |_| rejection(StatusCode::CONFLICT, "learner_not_ready")).await;
+    let retry = Client::<()>::new([in_doubt, waiting], LONG).admin::<()>("promote", &()).await;
+    assert!(matches!(retry, Err(ClientError::Refused(_))), "{retry:?}");
 }
 
 #[tokio::test]
