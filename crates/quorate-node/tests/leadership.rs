@@ -204,6 +204,39 @@ fn a_leader_does_not_count_on_the_space_of_a_voter_whose_log_hangs() {
     assert!(matches!(refused, Err(GroupError::NoSpace { .. })), "{refused:?}");
 }
 
+#[test]
+fn a_leader_counts_on_the_space_of_an_idle_voter_whose_snapshots_hang() {
+    let world = World::new(1);
+    let nodes = fleet(&world, [1, 2, 3]);
+    let (process, first) = &nodes[0];
+    let created = world.block_in(process, async {
+        first.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        replica(first, 1, |status| status.leader == Some(1)).await;
+    });
+    created.unwrap();
+
+    let burst_after_a_pause = || {
+        let results = world.block_in(process, async {
+            World::pass(TIMEOUT * 60).await;
+            let write = async |turn: u32| {
+                tokio::time::sleep(TIMEOUT / 5000 * turn).await;
+                first.with_timeout(TIMEOUT).group(1).propose("line".to_owned()).await
+            };
+            futures_util::future::join_all((0..20).map(write)).await
+        });
+        results.unwrap()
+    };
+    world.machine(address(2)).set_sync_time("/data/snapshots", Duration::MAX);
+    world.machine(address(3)).disk("/").set_capacity(Some(0));
+    let results = burst_after_a_pause();
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+
+    world.machine(address(2)).disk("/").set_capacity(Some(0));
+    burst_after_a_pause();
+    let results = burst_after_a_pause();
+    assert!(results.iter().all(|result| matches!(result, Err(GroupError::NoSpace { .. }))), "{results:?}");
+}
+
 /// The leader reaches only 2, whose disk is full, and 3, whose snapshots hang.
 #[test]
 fn a_group_leaves_a_leader_that_only_an_unfit_voter_links_to_the_voters_with_space() {

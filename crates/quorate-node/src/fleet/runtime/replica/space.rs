@@ -125,12 +125,19 @@ impl<'a> GroupSpace<'a> {
             return Some(self.has_space(context));
         }
         let (_, progress) = self.core.leading()?.peers().find(|(peer, _)| **peer == voter)?;
-        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries.
+        if !is_recent(self.core, context.now, progress.acked_time()) {
+            return None;
+        }
+        if self.is_full(context, voter) {
+            return Some(false);
+        }
+
+        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries. Entries
+        // in flight prove nothing: after an idle time, each voter lacks the first of them, and has gained none for long.
         let stands_still = context.links.health(voter.node).hangs
-            && progress.matched() < self.core.log().last()
+            && progress.matched() < self.core.committed()
             && !is_recent(self.core, context.now, Some(progress.gained_at()));
-        let stores = is_recent(self.core, context.now, progress.acked_time()) && !stands_still;
-        stores.then(|| !self.is_full(context, voter))
+        (!stands_still).then_some(true)
     }
 
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
