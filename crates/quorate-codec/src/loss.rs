@@ -33,23 +33,22 @@ pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     decode_dropping(bytes, &[])
 }
 
-/// As [`decode`], but the value may lose the fields that are [dropped](is_dropped).
+/// As [`decode`], but the value may lose the fields at the paths that are `dropped`, and all within them.
 ///
 /// # Errors
 ///
 /// As [`decode`].
 pub fn decode_dropping<T: Serialize + DeserializeOwned>(bytes: &[u8], dropped: &[&str]) -> Result<T> {
     let mut value: T = read(bytes).or_else(|error| read(&without_denied(bytes, error, recode::<T>)?))?;
-    let mut found = loss(bytes, write(&&value, None)?, recode::<T>)?;
+    let mut found = loss(bytes, write(&&value, None)?, recode::<T>, dropped)?;
     if let Some(rest) = found.without_collected_defaults {
         value = read(&rest)?;
-        found = loss(bytes, write(&&value, None)?, recode::<T>)?;
+        found = loss(bytes, write(&&value, None)?, recode::<T>, dropped)?;
     }
-    found.paths.retain(|path| !is_dropped(path, dropped));
     Error::refuse_lost(found.paths).map(|()| value)
 }
 
-/// Whether a path is one of those that are `dropped`, or lies within one.
+/// Whether a path of a state is one of those that are `dropped`, or lies within one.
 pub fn is_dropped(path: &str, dropped: &[&str]) -> bool {
     fn steps(path: &str) -> impl Iterator<Item = &str> {
         path.split(['.', '[']).filter(|step| !step.is_empty())
@@ -110,7 +109,7 @@ struct Loss {
     without_collected_defaults: Option<Vec<u8>>,
 }
 
-fn loss(bytes: &[u8], again: Walked, recode: Recode) -> Result<Loss> {
+fn loss(bytes: &[u8], again: Walked, recode: Recode, dropped: &[&str]) -> Result<Loss> {
     let mut input = Input::new(bytes);
     let is_equal = if bytes.starts_with(&again.bytes) {
         input.offset = again.bytes.len();
@@ -145,9 +144,17 @@ fn loss(bytes: &[u8], again: Walked, recode: Recode) -> Result<Loss> {
         lost = comparison.ignored(&lost, &trials)?;
     }
 
+    // Before the paths are made, because their number is limited: dropped fields must not hide another loss.
+    let mut unwanted = NodeSet::default();
+    tree.visit(&lost.union(changed), |node, ancestors| {
+        if !dropped.iter().any(|path| tree.is_within(path, node, ancestors)) {
+            unwanted.insert(node);
+        }
+    });
+
     let collected_defaults = with_other_role.intersection(&marked);
     Ok(Loss {
-        paths: tree.paths(&lost.union(changed)),
+        paths: tree.paths(&unwanted),
         without_collected_defaults: (!collected_defaults.is_empty())
             .then(|| tree.without(&collected_defaults)),
     })

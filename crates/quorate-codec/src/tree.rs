@@ -208,17 +208,45 @@ impl<'a> Tree<'a> {
         Vec::from_iter(paths)
     }
 
+    /// The keys of maps on the way are the user's data, and differ from value to value. So the path has `[]` in their place.
     pub(crate) fn path(&self, node: &Node, ancestors: &[Cursor]) -> String {
-        let parents = ancestors.iter().map(|cursor| &cursor.parent);
-        let children = parents.clone().skip(1).chain([node]);
-        let labels = parents.zip(children).map(|(parent, child)| match self.name(child) {
-            Some(name) => {
+        let has_keys = |parent: &Node| self.document.key_marks.binary_search(&parent.value_start).is_ok();
+        let labels = Self::steps(node, ancestors).map(|(parent, child)| match self.name(child) {
+            Some(name) if child.id() == node.id() || !has_keys(parent) => {
                 format!(".{}", String::from_utf8_lossy(name.get(..NAME_BYTES_MAX).unwrap_or(&name)))
             }
-            None if parent.kind == Kind::Entry => String::new(),
-            None => "[]".to_owned(),
+            _ => "[]".to_owned(),
         });
         String::from_iter(labels).trim_start_matches('.').to_owned()
+    }
+
+    /// Whether a node has this path, or lies within it. `[]` matches any child, and a number also matches an element of a tuple.
+    ///
+    /// This follows the tree, because a name may contain dots and brackets, or be empty.
+    pub(crate) fn is_within(&self, path: &str, node: &Node, ancestors: &[Cursor]) -> bool {
+        let mut rest = path.as_bytes();
+        for (_, child) in Self::steps(node, ancestors) {
+            if rest.is_empty() {
+                break;
+            }
+            let step = rest.strip_prefix(b".").unwrap_or(rest);
+            let after = step.strip_prefix(b"[]").or_else(|| match self.name(child) {
+                Some(name) => step.strip_prefix(&*name),
+                None => step.get(step.iter().take_while(|byte| byte.is_ascii_digit()).count()..),
+            });
+            match after {
+                Some(after @ ([] | [b'.' | b'[', ..])) if after.len() < step.len() => rest = after,
+                _ => return false,
+            }
+        }
+        rest.is_empty()
+    }
+
+    /// The steps from the root to a node, each as a parent and its child. An entry and its key or value are one step.
+    fn steps<'n>(node: &'n Node, ancestors: &'n [Cursor]) -> impl Iterator<Item = (&'n Node, &'n Node)> {
+        let parents = ancestors.iter().map(|cursor| &cursor.parent);
+        let children = parents.clone().skip(1).chain([node]);
+        parents.zip(children).filter(|(parent, _)| parent.kind != Kind::Entry)
     }
 }
 
