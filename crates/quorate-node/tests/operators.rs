@@ -274,7 +274,11 @@ async fn groups_are_recovered_only_when_their_majority_is_removed() {
     assert!(a.recover(&file).await.unwrap_err().to_string().contains("it exists"));
     assert_eq!(a.restore(&file).await.unwrap().existing, 2);
     a.abandon(3).await.unwrap();
-    assert_eq!(a.restore(&backup).await.unwrap().created, 1);
+    let error = a.restore_only(&backup, &[2, 3].into()).await.unwrap_err();
+    assert!(matches!(&error, BackupError::NotRestored { what, .. } if what == "group 2"), "{error}");
+    let restored = a.restore(&backup).await.unwrap();
+    assert_eq!((restored.created, restored.existing, restored.live), (1, 3, 3));
+    assert_eq!(a.restore_only(&backup, &[3].into()).await.unwrap().existing, 1);
     assert_eq!(words(&a, 2).await, ["2", "newer", "newest"]);
     assert_eq!(a.group(3).propose("3".to_owned()).await, Ok(1));
 }

@@ -117,6 +117,12 @@ async fn groups_are_shown_moved_saved_and_restored() {
         assert_eq!(a.curl(request, "1").await.0, 401, "{request}");
     }
     a.says(&format!("backup --to {dir}/backup --token-file {dir}/token"), 0, "holds all groups").await;
+    a.says(
+        &format!("group restore --from {dir}/backup 1 --token-file {dir}/token"),
+        1,
+        "overwrites no state",
+    )
+    .await;
     tokio::join!(a.0.terminate(), b.0.terminate());
 
     let (exit, text) =

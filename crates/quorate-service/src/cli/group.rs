@@ -249,6 +249,9 @@ async fn restore(global: &Global, from: PathBuf, ids: BTreeSet<GroupId>) -> Resu
             let sent = send(client, origin, group, state).await;
             restored =
                 sent.map_err(|error| error.with_note(&format!("group {id} is not restored; {again}")))?;
+            if !ids.is_empty() {
+                restored = restored.of_chosen(id)?;
+            }
         }
         let (line, done, missing) = &mut *progress_of.lock();
         *done = done.saturating_add(1);
@@ -392,6 +395,12 @@ fn report(restored: &Restored, verb: &str, is_recovery: bool, has_tokens: Option
     let mut lines = vec![format!("groups {verb}: {}", thousands(restored.created))];
     if restored.existing > 0 {
         lines.push(format!("groups that exist already, and are unchanged: {}", thousands(restored.existing)));
+    }
+    if restored.live > 0 {
+        lines.push(format!(
+            "of those, groups with their present state, and not that of the file: {}",
+            thousands(restored.live)
+        ));
     }
     if restored.shrunk > 0 {
         let count = thousands(restored.shrunk);

@@ -120,7 +120,8 @@ impl<S: StateMachine> Fleet<S> {
     ///
     /// # Errors
     ///
-    /// As for [`restore`](Self::restore). It is no error if the file lacks a group.
+    /// As for [`restore`](Self::restore). It is also an error if one of these groups exists, unless it was restored from this file. It is no
+    /// error if the file lacks a group.
     pub async fn restore_only(
         &self,
         file: impl Into<PathBuf>,

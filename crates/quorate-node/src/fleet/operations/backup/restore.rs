@@ -51,6 +51,8 @@ pub struct Restored {
     pub shrunk: u64,
     /// Groups that existed already, and were left as they are.
     pub existing: u64,
+    /// Those of them that this cluster has kept since it took the backup. They have their later commands, and not the state in the file.
+    pub live: u64,
     /// Groups that have no surviving replica. [Abandon](crate::fleet::Fleet::abandon) them, and
     /// [restore](crate::fleet::Fleet::restore_only) them from a backup.
     pub lost: Vec<GroupId>,
@@ -68,6 +70,19 @@ pub struct Restored {
     /// Whether the cluster has kept its own replicated metadata, such as access tokens, in place of the other one in the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub kept_metadata: bool,
+}
+
+impl Restored {
+    /// The result for one group that the operator has named. It is an error if the group does not have the state in the file.
+    #[doc(hidden)]
+    pub fn of_chosen(self, group: GroupId) -> Result<Self, BackupError> {
+        if self.live == 0 {
+            return Ok(self);
+        }
+        let cause = "it exists, and a restore overwrites no state. To look at its older state, restore it into another cluster. To go \
+                     back to that state, take a backup, remove the group, and repeat this restore";
+        Err(BackupError::NotRestored { what: format!("group {group}"), cause: cause.to_owned() })
+    }
 }
 
 /// Where a file comes from. Not a stable API.
@@ -192,7 +207,10 @@ impl Restorer {
             }
             let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
             let what = format!("group {}{note}", group.id);
-            self.restore_group(origin, group, state).await.map_err(|error| not_restored(what, &error))
+            let id = group.id;
+            let restored = self.restore_group(origin, group, state).await;
+            let restored = restored.map_err(|error| not_restored(what, &error))?;
+            if ids.is_some() { restored.of_chosen(id) } else { Ok(restored) }
         };
         let mut restored = saved.restore_each(&existing, restore).await?;
 
@@ -255,10 +273,11 @@ impl Restorer {
                         let placement = adapt(id, &plan.placement, &self.candidates().await);
                         self.groups.place(id, placement).await?;
                     }
-                    if let Some(source) = source {
-                        self.check_source(origin, source, &saved, plan).await?;
-                    }
-                    return Ok(Restored { existing: 1, ..Restored::default() });
+                    let is_live = match source {
+                        Some(source) => !self.is_from_source(origin, source, &saved, plan).await?,
+                        None => false,
+                    };
+                    return Ok(Restored { existing: 1, live: is_live.into(), ..Restored::default() });
                 }
                 RestoreVerdict::Replace => {}
                 RestoreVerdict::Truncate => truncated.push(id),
@@ -299,24 +318,26 @@ impl Restorer {
         adapt(saved.id, &saved.placement, &candidates)
     }
 
+    /// Whether a group was restored from the saved state. If not, it is a live group of the cluster that took the backup.
+    ///
     /// Refuses to take a group from another backup for the saved one. After a rehearsal with Monday's backup, a restore of Tuesday's
     /// would otherwise succeed, and leave Monday's data.
-    async fn check_source(
+    async fn is_from_source(
         &self,
         origin: Origin,
         source: u64,
         saved: &SavedGroup,
         plan: &GroupPlan,
-    ) -> Result<(), GroupError> {
+    ) -> Result<bool, GroupError> {
         let is_ours = self.client.node.cluster_id() == Some(origin.cluster_id);
         if is_ours && (plan.generation == saved.generation || !plan.is_seeded) {
-            return Ok(());
+            return Ok(false);
         }
 
         let cause = match self.extras_of(saved.id).await?.source {
-            Some(found) if found == source => return Ok(()),
+            Some(found) if found == source => return Ok(true),
             // The application or a recovery has created the group after this cluster took the backup.
-            None if is_ours => return Ok(()),
+            None if is_ours => return Ok(false),
             Some(_) => "it exists, and is not from this backup with these groups",
             None => {
                 "it exists, and is not from this backup, or an old release has restored it without noting its source"
@@ -528,6 +549,7 @@ impl SavedGroups {
                 total.created = total.created.saturating_add(one.created);
                 total.shrunk = total.shrunk.saturating_add(one.shrunk);
                 total.existing = total.existing.saturating_add(one.existing);
+                total.live = total.live.saturating_add(one.live);
                 total.truncated.extend(one.truncated);
             }
         }
