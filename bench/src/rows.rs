@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 
 use quorate_node::StateMachine;
-use quorate_tables::{AnyTable, Error, Rejection, Table, TableMachine, Transaction};
+use quorate_tables::{Error, Rejection, Table, TableMachine, Transaction, tables};
 use serde::{Deserialize, Serialize};
 
-pub const ROWS: Table<u64, String> = Table::new("rows");
+tables! {
+    for OnTables;
+    pub const ROWS: Table<u64, String> = Table::new("rows");
+}
 /// Size of a value that a client writes.
 pub const SMALL_BYTES: usize = 100;
 
@@ -24,7 +27,6 @@ impl TableMachine for OnTables {
     type Command = Put;
     type Response = Response;
     type Event = ();
-    const TABLES: &[&dyn AnyTable] = &[&ROWS];
 
     fn apply(tx: &mut Transaction<Self>, put: Put) -> Result<Response, Error> {
         tx.put(ROWS, put.key, put.value)?;

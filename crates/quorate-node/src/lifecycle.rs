@@ -3,6 +3,9 @@
 //! Any component can stop the node. That cancels the background tasks, and the [main group](crate::main_group) then closes the library,
 //! the connections and the data directory.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::watch;
@@ -15,6 +18,7 @@ use crate::api::leadership_watch::stopping;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lifecycle {
     stopped: watch::Sender<Option<StopReason>>,
+    is_graceful: Arc<AtomicBool>,
 }
 
 impl Lifecycle {
@@ -25,6 +29,15 @@ impl Lifecycle {
             stopped.get_or_insert(reason);
             is_first
         });
+    }
+
+    /// Lets the stop that follows sync the states on disk. Any other stop does not wait for a disk that may have failed.
+    pub(crate) fn announce_graceful_stop(&self) {
+        self.is_graceful.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_graceful_stop(&self) -> bool {
+        self.is_graceful.load(Ordering::Relaxed) && self.stop_reason() == Some(StopReason::Shutdown)
     }
 
     pub(crate) fn stop_reason(&self) -> Option<StopReason> {

@@ -166,7 +166,7 @@ impl<S: StateMachine> Node<S> {
     /// disk, the calling thread waits for the present transaction. Do not call this within another read: that can deadlock.
     ///
     /// It cannot fail, so it also shows a state that a majority has outvoted. Ask [`is_serving`](Self::is_serving) before you pass the result
-    /// on; the routes of a service do that.
+    /// on; the routes of a service do that. With tables, `read` must pass on each of their errors.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         let _no_transaction = S::IS_ON_DISK.then(|| self.state.transactions.read_blocking());
         read(&self.state.read())
@@ -907,7 +907,10 @@ impl<S: StateMachine> Node<S> {
 
     /// Stops the node gracefully: a leader first transfers leadership to an eligible voter, a preferred one first. Takes about two
     /// election timeouts at most, plus the time to finish pending writes. Idempotent. Proposals in flight end with an unknown outcome.
+    ///
+    /// A state on disk is synced, so the next start does not apply its commands again.
     pub async fn shutdown(&self) {
+        self.inner.local.lifecycle().announce_graceful_stop();
         self.inner.prepare_stop().await;
         self.abort().await;
     }

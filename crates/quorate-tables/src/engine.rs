@@ -36,6 +36,9 @@ pub(crate) const ROW_BYTES: usize = 16;
 /// Size of a block of rows, and of a part of the index, in bytes.
 const BLOCK_BYTES: usize = 4096;
 
+/// Size at which the bound of a range is cut, in bytes. All names are shorter, and the tree panics at 64 KiB.
+const BOUND_BYTES_MAX: usize = 65_000;
+
 /// How a store is used. It must be the same at each opening.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layout {
@@ -63,8 +66,11 @@ pub trait Store: Send + Sync {
     /// Records the size of all rows, after the files were opened.
     fn set_size(&self, _size: u64) {}
 
-    /// Asks merges to return the space of all garbage, and of deleted rows. Both have grown by `freed` bytes since the last call.
-    fn reclaim(&self, garbage: Garbage, freed: u64);
+    /// Asks merges to return the space of all garbage, and of deleted rows. Both have grown by `freed` bytes since the last call, and the
+    /// other rows have `size` bytes.
+    ///
+    /// Until this call, the size must include the new garbage. Otherwise a merge could try to remove it, find nothing, and never try again.
+    fn reclaim(&self, garbage: Garbage, freed: u64, size: u64);
 
     /// Merges some files, if that is due, and returns whether more may be due. After each step, `move_readers` replaces the
     /// [`Rows`] or [`Layers`] that are kept, so that older files can be deleted.
@@ -104,7 +110,7 @@ pub trait Rows: Send + Sync {
         Ok(self.get_within(name, usize::MAX)?.and_then(Result::ok))
     }
 
-    /// After an error, there are no more rows.
+    /// The bounds may have any size. After an error, there are no more rows.
     fn range(&self, names: Names) -> Box<dyn Iterator<Item = io::Result<Row>>>;
 }
 
@@ -178,6 +184,13 @@ pub fn open(folder: &Path, layout: Layout, cache_bytes: usize) -> io::Result<Box
 }
 
 impl Direction {
+    pub(crate) fn opposite(self) -> Self {
+        match self {
+            Self::Forward => Self::Backward,
+            Self::Backward => Self::Forward,
+        }
+    }
+
     pub(crate) fn next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
         match self {
             Self::Forward => items.next(),
@@ -203,6 +216,11 @@ impl Garbage {
 pub fn stored_key_bytes(key: &[u8]) -> usize {
     let index_bytes = 2 * key.len() * key.len().min(BLOCK_BYTES) / BLOCK_BYTES;
     key.len() + index_bytes + ROW_BYTES
+}
+
+/// Drops the bytes of a bound that cannot change its comparison with a name.
+pub(crate) fn cut_bound(bound: &[u8]) -> &[u8] {
+    bound.get(..BOUND_BYTES_MAX).unwrap_or(bound)
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> io::Error {

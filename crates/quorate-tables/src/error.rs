@@ -20,7 +20,7 @@ pub enum Rejection {
     /// The changes exceed [`TRANSACTION_BYTES_MAX`](crate::TRANSACTION_BYTES_MAX).
     #[error("the command changes more than 32 MiB; divide it into several commands")]
     TransactionTooLarge,
-    /// A [key](crate::Key) has no order, or a row does not decode to what was put. Each member logs the cause.
+    /// An [unordered key](crate::Unordered) has no encoding, or a row does not decode to what was put. Each member logs the cause.
     #[error("a row of the table `{table}` cannot be stored; the log of each member has the cause")]
     Unstorable {
         /// The name of the table.
@@ -30,7 +30,8 @@ pub enum Rejection {
 
 /// The error of a read or a write. Pass it on with `?`.
 ///
-/// A transaction remembers its first error. So ignoring one has no effect, and cannot make the members differ.
+/// A transaction remembers its first error. So ignoring one has no effect, and cannot make the members differ. A query
+/// that ignores an error of the disk fails too.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct Error(Cause);
@@ -57,6 +58,10 @@ impl Error {
     pub(crate) fn unstorable(table: &str, cause: impl ToString) -> Self {
         tracing::warn!(table, cause = cause.to_string(), "a row cannot be stored");
         Self::rejected(Rejection::Unstorable { table: table.to_owned() })
+    }
+
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.0, Cause::Local(_))
     }
 
     pub(crate) fn into_rejection(self) -> io::Result<Rejection> {

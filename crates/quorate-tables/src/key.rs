@@ -4,13 +4,14 @@
 //! on the order, and the first elements of a tuple give the beginning of a name.
 
 mod encoder;
+mod known;
 
 use std::ops::{Bound, RangeBounds};
 
 use quorate_node::Failed;
-use serde::Serialize;
 
-use self::encoder::KeyEncoder;
+pub use self::encoder::KeyEncoder;
+pub use self::known::Unordered;
 use crate::table::TABLE_NAME_BYTES_MAX;
 use crate::{Error, Value};
 
@@ -20,21 +21,68 @@ use crate::{Error, Value};
 /// A list, also a `Vec<u8>`, takes one more byte for each element, and one for its end.
 pub const KEY_BYTES_MAX: usize = 48 * 1024;
 
-const NAME_BYTES_MAX: usize = TABLE_NAME_BYTES_MAX + 1 + KEY_BYTES_MAX + size_of::<u32>();
+pub(crate) const NAME_BYTES_MAX: usize = TABLE_NAME_BYTES_MAX + 1 + KEY_BYTES_MAX + size_of::<u32>();
 
-/// A key of a table: an integer, a `bool`, a `char`, a string, a `Uuid` or a [`Time`](quorate_node::Time), or any tuple, option, list,
-/// struct or enum of keys.
+/// A key of a table. Keys sort as `#[derive(Ord)]` sorts them; a handwritten `Ord` has no influence.
 ///
-/// Keys are sorted and compared by what they serialize, as `#[derive(Ord)]` would do it. A handwritten `Ord` has no influence. An enum
-/// with `serde(tag)` sorts by the names of its variants, and one with `serde(untagged)` has no useful order.
+/// These types are keys: integers, `bool`, `char`, `String`, `Bytes`, `Uuid`, [`Time`](quorate_node::Time), `Duration`, `SystemTime` and
+/// IP addresses, and tuples, arrays, options, results, `Vec`s and `BTreeSet`s of keys. Derive `Key` for your own structs and enums:
 ///
-/// Keys that would sort wrongly are [rejected](crate::Rejection::Unstorable): floats, maps, skipped fields, `Reverse`, `Decimal`, and
-/// values that are formatted as text, such as the dates of chrono. Use an integer in their place, and `rev` to read backwards.
+/// ```
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, quorate_tables::Key)]
+/// enum Status {
+///     Unpaid,
+///     Paid { cents: u64 },
+/// }
+/// ```
 ///
 /// While a table has rows, its key type can only gain variants, at the end of an enum.
-pub trait Key: Value + Ord {}
-
-impl<T: Value + Ord> Key for T {}
+///
+/// # Other types
+///
+/// A type whose order is unknown does not compile as a key: a float, a `Decimal`, a path, or a date of another crate. Use an integer or a
+/// string in its place, and `rev` in place of `Reverse`. If you need no ranges, wrap it in [`Unordered`].
+///
+/// ```compile_fail,E0277
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(PartialEq, Serialize, Deserialize, quorate_tables::Key)]
+/// #[serde(transparent)]
+/// struct BestFirst(std::cmp::Reverse<u32>);
+/// ```
+///
+/// The derive refuses discriminants that do not ascend:
+///
+/// ```compile_fail,E0080
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(PartialEq, Serialize, Deserialize, quorate_tables::Key)]
+/// enum Priority { Urgent = 10, Normal = 5 }
+/// ```
+///
+/// It also refuses the attributes with which serde writes something else than the fields: `tag`, `untagged`, `into`, `with`, `flatten`
+/// and `skip_serializing_if`. Only a `PhantomData` may be skipped.
+///
+/// ```compile_fail
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(PartialEq, Serialize, Deserialize, quorate_tables::Key)]
+/// #[serde(untagged)]
+/// enum Tenant { Number(u64), Name(String) }
+/// ```
+///
+/// ```compile_fail,E0308
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(PartialEq, Serialize, Deserialize, quorate_tables::Key)]
+/// struct Partial { stored: u8, #[serde(skip)] skipped: u8 }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is no key, because its order in a table is unknown",
+    note = "add `#[derive(quorate_tables::Key)]` to a type of your own",
+    note = "replace any other type by an integer or a string, or wrap it in `Unordered` if you need no ranges"
+)]
+pub trait Key: Value + PartialEq {
+    #[doc(hidden)]
+    fn encode_key(&self, encoder: &mut KeyEncoder);
+}
 
 /// A tuple that begins with the elements of the tuple `P`. See [`View::with_prefix`](crate::View::with_prefix).
 #[diagnostic::on_unimplemented(
@@ -64,16 +112,19 @@ pub(crate) struct NameRange {
 }
 
 impl EncodedKey {
-    pub(crate) fn of(table: &str, key: &impl Serialize) -> Result<Self, Error> {
-        let mut encoder = KeyEncoder { bytes: table_prefix(table), shape: 0 };
+    pub(crate) fn of(table: &str, key: &impl Key) -> Result<Self, Error> {
+        let mut encoder = KeyEncoder { bytes: table_prefix(table), shape: 0, error: None };
         let start = encoder.bytes.len();
-        encoder.part(key).map_err(|cause| Error::unstorable(table, cause))?;
+        key.encode_key(&mut encoder);
+        if let Some(cause) = encoder.error {
+            return Err(Error::unstorable(table, cause));
+        }
         Ok(Self { key_bytes: encoder.bytes.len() - start, encoder })
     }
 
     /// `None` if the key is too long for a row.
     pub(crate) fn into_name(self) -> Option<Vec<u8>> {
-        let KeyEncoder { mut bytes, shape } = self.encoder;
+        let KeyEncoder { mut bytes, shape, .. } = self.encoder;
         bytes.extend((shape as u32).to_be_bytes());
         (self.key_bytes <= KEY_BYTES_MAX).then_some(bytes)
     }
@@ -85,22 +136,18 @@ impl NameRange {
     }
 
     /// The bounds may be keys or prefixes.
-    pub(crate) fn of_keys<K: Serialize>(table: &str, keys: &impl RangeBounds<K>) -> Result<Self, Error> {
+    pub(crate) fn of_keys<K: Key>(table: &str, keys: &impl RangeBounds<K>) -> Result<Self, Error> {
         let encode = |key| EncodedKey::of(table, key).map(|key| key.encoder.bytes);
-        let mut start = match keys.start_bound() {
+        let start = match keys.start_bound() {
             Bound::Included(key) => encode(key)?,
             Bound::Excluded(key) => after(encode(key)?),
             Bound::Unbounded => table_prefix(table),
         };
-        let mut end = match keys.end_bound() {
+        let end = match keys.end_bound() {
             Bound::Included(key) => after(encode(key)?),
             Bound::Excluded(key) => encode(key)?,
             Bound::Unbounded => after(table_prefix(table)),
         };
-
-        // The storage engine has a limit for bounds too. Bytes beyond the longest name do not change a comparison with a name.
-        start.truncate(NAME_BYTES_MAX + 1);
-        end.truncate(NAME_BYTES_MAX + 1);
         Ok(Self { start, end: Some(end) })
     }
 }
@@ -111,7 +158,7 @@ pub(crate) fn row_name<K: Key>(table: &str, key: &K) -> Result<Option<Vec<u8>>, 
     Ok(EncodedKey::of(table, key)?.into_name())
 }
 
-/// Two keys that differ only in a field with `serde(skip)` would replace each other's row. No serializer sees such a field.
+/// A row stores its key as serde sees it. If that loses or changes a part, the row could not be read, or two keys would share it.
 fn check_whole<K: Key>(key: &K) -> Result<(), Failed> {
     let mut bytes = Vec::new();
     quorate_codec::write_stream(key, &mut bytes)?;
@@ -126,7 +173,7 @@ pub(crate) fn table_of(name: &[u8]) -> &[u8] {
     name.split(|byte| *byte == 0).next().unwrap_or(name)
 }
 
-fn table_prefix(table: &str) -> Vec<u8> {
+pub(crate) fn table_prefix(table: &str) -> Vec<u8> {
     // Leaves space for a usual key.
     let mut prefix = Vec::with_capacity(table.len() + 48);
     prefix.extend(table.as_bytes());

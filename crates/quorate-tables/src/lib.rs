@@ -1,13 +1,16 @@
 //! Typed tables on disk for a Quorate node or fleet. The state may be far larger than the memory, and needs no storage code.
 //!
-//! Declare each [`Table`], and implement [`TableMachine`]. Then pass [`Tables::open`] wherever a state on disk is opened. The guide is
+//! Declare each [`Table`] in [`tables!`], and implement [`TableMachine`]. Then pass [`Tables::open`] wherever a state on disk is opened. The guide is
 //! `docs/how-to/tables.md` in the repository.
 //!
 //! ```
 //! use quorate_node::Node;
-//! use quorate_tables::{AnyTable, Error, Rejection, Table, TableMachine, Tables, Transaction};
+//! use quorate_tables::{Error, Rejection, Table, TableMachine, Tables, Transaction, tables};
 //!
-//! const VISITS: Table<String, u64> = Table::new("visits");
+//! tables! {
+//!     for Visits;
+//!     const VISITS: Table<String, u64> = Table::new("visits");
+//! }
 //!
 //! struct Visits;
 //!
@@ -15,7 +18,6 @@
 //!     type Command = String;
 //!     type Response = Result<u64, Rejection>;
 //!     type Event = ();
-//!     const TABLES: &[&dyn AnyTable] = &[&VISITS];
 //!
 //!     fn apply(tx: &mut Transaction<Self>, page: String) -> Result<Self::Response, Error> {
 //!         let count = tx.get(VISITS, &page)?.unwrap_or(0) + 1;
@@ -51,6 +53,8 @@ pub mod engine;
 mod error;
 mod key;
 mod machine;
+mod page;
+mod read_errors;
 mod row;
 mod snapshot;
 mod state;
@@ -61,11 +65,13 @@ mod view;
 
 pub use divide::RowKey;
 pub use error::{Error, Rejection};
-pub use key::{HasPrefix, KEY_BYTES_MAX, Key};
+pub use key::{HasPrefix, KEY_BYTES_MAX, Key, KeyEncoder, Unordered};
 pub use machine::TableMachine;
+pub use page::{Cursor, InvalidCursor, PAGE_BYTES_MAX, Page};
+pub use quorate_tables_derive::Key;
 pub use row::Value;
 pub use snapshot::Loader;
 pub use state::Tables;
-pub use table::{AnyTable, Table};
+pub use table::{AnyTable, HasTables, Table, UnlistedTable};
 pub use transaction::{TRANSACTION_BYTES_MAX, Transaction};
 pub use view::{Rows, View};

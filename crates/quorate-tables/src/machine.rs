@@ -6,13 +6,13 @@ use quorate_node::{Failed, Format, Time};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{AnyTable, Error, Loader, Rejection, Transaction, View};
+use crate::{Error, HasTables, Loader, Rejection, Transaction, View};
 
-/// A replicated state in tables. All data is in the tables, so the type itself needs no fields.
+/// A replicated state in [tables](crate::tables). All data is in the tables, so the type itself needs no fields.
 ///
 /// The rules of a [`StateMachine`](quorate_node::StateMachine) hold here too: a command must have the same effect on each member, and must
 /// not panic. The crate's documentation has an example.
-pub trait TableMachine: Sized + 'static {
+pub trait TableMachine: HasTables + Sized + 'static {
     /// As [`StateMachine::Command`](quorate_node::StateMachine::Command).
     type Command: Serialize + DeserializeOwned + Send + 'static;
 
@@ -21,9 +21,6 @@ pub trait TableMachine: Sized + 'static {
 
     /// What [`Transaction::emit`] adds to the [feed](crate::Tables::feed). Use `()` if there are no events.
     type Event: Serialize + Send + Sync + 'static;
-
-    /// All tables. A table may leave this list once it has no rows.
-    const TABLES: &'static [&'static dyn AnyTable];
 
     /// Applies a command, and returns its response.
     ///

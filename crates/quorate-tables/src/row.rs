@@ -19,7 +19,7 @@ use crate::{Error, Key, Rejection};
 /// A value of a table: any serde type. It is stored with the names of its fields and variants.
 ///
 /// A later program may add variants, add fields with `#[serde(default)]`, and reorder both. A program that would lose a part of a stored
-/// value is refused, unless it [drops](crate::Table::dropping) that part.
+/// value is refused, unless it [drops](crate::UnlistedTable::dropping) that part.
 pub trait Value: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Serialize + DeserializeOwned + 'static> Value for T {}
@@ -65,7 +65,7 @@ impl<K: Key, V: Value> TypedRow<K, V> {
         let content: RowContent<K, V> = quorate_codec::decode_dropping(bytes, dropped).map_err(|cause| {
             wrong_program(format!(
                 "this program cannot read a row of the table `{table}`: {cause}. Use the program that wrote it, or a newer one. \
-                 Keep a stored name with `serde(rename)`, give a new field a default, or drop a field with `Table::dropping`"
+                 Keep a stored name with `serde(rename)`, give a new field a default, or drop a field with `dropping`"
             ))
         })?;
 

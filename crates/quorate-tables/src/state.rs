@@ -15,11 +15,11 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64_with_seed};
 
 use crate::database::{Database, Section, SlotView};
 use crate::error::wrong_program;
+use crate::read_errors::{FirstError, ReadFailures};
 use crate::row::AnyRow;
 use crate::table::Schema;
 use crate::types::RowTypes;
-use crate::view::FirstError;
-use crate::{Loader, TRANSACTION_BYTES_MAX, TableMachine, Transaction, View, snapshot};
+use crate::{Loader, PAGE_BYTES_MAX, TRANSACTION_BYTES_MAX, TableMachine, Transaction, View, snapshot};
 
 /// Size of the rows of a snapshot that are stored together, in bytes.
 const LOAD_BYTES: usize = 1 << 20;
@@ -32,6 +32,7 @@ pub struct Tables<M: TableMachine> {
     slot: Slot,
     group: GroupId,
     feed: Feed<M::Event>,
+    failures: ReadFailures,
 }
 
 impl<M: TableMachine> Tables<M> {
@@ -45,7 +46,15 @@ impl<M: TableMachine> Tables<M> {
         let schema = Schema::new(M::TABLES)?;
         let database = Database::open(folder)?;
         let types = Arc::new(RowTypes::open(folder, &database, schema, program_id::<M>())?);
-        Ok(Self { database, types, schema, slot: 0, group: 0, feed: Feed::default() })
+        Ok(Self {
+            database,
+            types,
+            schema,
+            slot: 0,
+            group: 0,
+            feed: Feed::default(),
+            failures: ReadFailures::default(),
+        })
     }
 
     /// The tables as they are now, within a read of a node or a group. For a view that outlasts the read, pass
@@ -55,7 +64,8 @@ impl<M: TableMachine> Tables<M> {
             stored: self.database.view(self.slot),
             schema: self.schema,
             group: self.group,
-            first_error: FirstError::default(),
+            page_bytes_max: PAGE_BYTES_MAX,
+            first_error: FirstError::new(self.failures.clone()),
         }
     }
 
@@ -189,6 +199,10 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
         Ok(self.view())
     }
 
+    fn guard_read<T>(&self, read: impl FnOnce() -> T) -> Result<T, String> {
+        self.failures.guard(read)
+    }
+
     fn write_snapshot(view: &View, out: &mut dyn Write) -> Result<(), Failed> {
         Ok(snapshot::write(view, out)?)
     }
@@ -261,6 +275,7 @@ impl<M: TableMachine> StorageEngine for Tables<M> {
             slot,
             group,
             feed: Feed::default(),
+            failures: ReadFailures::default(),
         }
     }
 

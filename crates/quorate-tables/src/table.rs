@@ -12,20 +12,64 @@ use crate::{Key, Value};
 /// Maximum size of the name of a table, in bytes.
 pub(crate) const TABLE_NAME_BYTES_MAX: usize = 64;
 
-/// A map from [keys](Key) to [values](Value), sorted by key. Declare it as a constant, and list it in
-/// [`TableMachine::TABLES`](crate::TableMachine::TABLES).
+/// Declares the tables of a [`TableMachine`](crate::TableMachine) as constants, and lists them in its [`TABLES`](HasTables::TABLES).
 ///
 /// ```
-/// # use quorate_tables::Table;
-/// /// The text of each letter, by tenant and number.
-/// const LETTERS: Table<(u64, u32), String> = Table::new("letters");
+/// # use quorate_tables::{Table, tables};
+/// struct Mail;
+///
+/// tables! {
+///     for Mail;
+///     /// The text of each letter, by tenant and number.
+///     pub const LETTERS: Table<(u64, u32), String> = Table::new("letters");
+///     #[cfg(feature = "drafts")]
+///     const DRAFTS: Table<u64, String> = Table::new("drafts");
+/// }
 /// ```
+///
+/// The rows of a table that the list lacks could be neither compared nor copied to another member. So a state machine has one such block,
+/// and a table outside of it does not compile:
+///
+/// ```compile_fail,E0308
+/// # use quorate_tables::Table;
+/// const FORGOTTEN: Table<u64, String> = Table::new("forgotten");
+/// ```
+///
+/// A table may leave the block once it has no rows.
+#[macro_export]
+macro_rules! tables {
+    (for $machine:ty; $($(#[$($attribute:tt)*])* $visibility:vis const $name:ident: $type:ty = $table:expr;)*) => {
+        $($(#[$($attribute)*])* $visibility const $name: $type = $crate::UnlistedTable::listed($table);)*
+
+        impl $crate::HasTables for $machine {
+            // Each element repeats the attributes of its constant, for the sake of `cfg`.
+            #[allow(unused_doc_comments)]
+            const TABLES: &'static [&'static dyn $crate::AnyTable] = &[$($(#[$($attribute)*])* &$name),*];
+        }
+    };
+}
+
+/// A map from [keys](Key) to [values](Value), sorted by key. Declare it in [`tables!`](crate::tables).
 pub struct Table<K, V> {
     pub(crate) declaration: Declaration,
     types: PhantomData<fn() -> (K, V)>,
 }
 
-/// A [`Table`] of any types, for [`TableMachine::TABLES`](crate::TableMachine::TABLES).
+/// A [`Table`] before [`tables!`](crate::tables) has listed it. If the compiler finds this in place of a table, move the declaration there.
+#[derive(Debug)]
+pub struct UnlistedTable<K, V>(Table<K, V>);
+
+/// The tables of a state machine. [`tables!`](crate::tables) implements this.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no tables",
+    note = "declare them in `quorate_tables::tables! {{ for {Self}; … }}`"
+)]
+pub trait HasTables {
+    /// All tables. A second state machine with the same tables can repeat the list of the first.
+    const TABLES: &'static [&'static dyn AnyTable];
+}
+
+/// A [`Table`] of any types.
 pub trait AnyTable: Sync {
     #[doc(hidden)]
     fn declaration(&self) -> &Declaration;
@@ -45,17 +89,21 @@ pub(crate) struct Schema(&'static [&'static dyn AnyTable]);
 
 impl<K: Key, V: Value> Table<K, V> {
     /// The name is stored with the rows, so it cannot change. It has 1 to 64 bytes, and no control characters.
-    pub const fn new(name: &'static str) -> Self {
+    #[expect(clippy::new_ret_no_self, reason = "only `tables!` completes a table")]
+    pub const fn new(name: &'static str) -> UnlistedTable<K, V> {
         let declaration = Declaration {
             name,
             dropped: &[],
             type_id: TypeId::of::<Self>,
             decode: |table, name, bytes| Ok(Box::new(TypedRow::<K, V>::decode(table, name, bytes)?)),
         };
-        Self { declaration, types: PhantomData }
+        UnlistedTable(Self { declaration, types: PhantomData })
     }
+}
 
-    /// Lets this program drop fields of stored rows on purpose. The paths are those of its refusal, such as `&["value.labels"]`.
+impl<K, V> UnlistedTable<K, V> {
+    /// Lets this program drop fields of stored rows on purpose. The paths are those of its refusal, such as `&["value.labels"]`. In a
+    /// path, `[]` stands for each element of a list and each value of a map.
     ///
     /// A row keeps such a field until it is put again, or copied to another member. So keep the path listed, and never give its name to a
     /// new field.
@@ -64,8 +112,14 @@ impl<K: Key, V: Value> Table<K, V> {
     /// near that limit, empty the field with commands first, or the members will differ.
     #[must_use]
     pub const fn dropping(mut self, paths: &'static [&'static str]) -> Self {
-        self.declaration.dropped = paths;
+        self.0.declaration.dropped = paths;
         self
+    }
+
+    /// Only for `tables!`.
+    #[doc(hidden)]
+    pub const fn listed(self) -> Table<K, V> {
+        self.0
     }
 }
 
@@ -89,14 +143,14 @@ impl Schema {
         self.0.iter().map(|table| table.declaration())
     }
 
-    /// The rows of a table that is not listed could be neither compared nor copied to another member.
+    /// Refuses the table of another state machine.
     pub(crate) fn check_listed(self, table: &Declaration) -> io::Result<()> {
         let name = table.name;
         if self.tables().any(|listed| listed.name == name && (listed.type_id)() == (table.type_id)()) {
             return Ok(());
         }
         Err(wrong_program(format!(
-            "the table `{name}` is not in `TableMachine::TABLES` with these types; add it there"
+            "the table `{name}` belongs to another state machine; use only those of this one's `tables!`"
         )))
     }
 

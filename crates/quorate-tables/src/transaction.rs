@@ -9,7 +9,6 @@ use quorate_node::{Feed, Time};
 use crate::database::Section;
 use crate::row::{AnyRow, TypedRow};
 use crate::types::RowTypes;
-use crate::view::FirstError;
 use crate::{Error, Key, Rejection, Table, TableMachine, Value, View};
 
 /// Maximum size of the changes of one command, in bytes: 32 MiB.
@@ -73,6 +72,8 @@ impl<M: TableMachine> Transaction<M> {
     }
 
     pub(crate) fn new(view: View, types: Arc<RowTypes>) -> Self {
+        // The size of a stored row depends on the program that wrote it, so members would get different pages.
+        let view = View { page_bytes_max: usize::MAX, ..view };
         Self { view, types, index: 0, now: Time::default(), bytes_left: 0, events: Vec::new() }
     }
 
@@ -96,7 +97,7 @@ impl<M: TableMachine> Transaction<M> {
             }
             Err(error) => {
                 self.view.stored = savepoint;
-                self.view.first_error = FirstError::default();
+                self.view.first_error.clear();
                 self.events.clear();
                 error.into_rejection().map(Err)
             }

@@ -1,17 +1,17 @@
 //! Reads of tables, in a query or in a transaction.
 
+use std::fmt;
 use std::ops::RangeBounds;
-use std::sync::{Arc, OnceLock};
-use std::{fmt, io};
 
 use quorate_node::fleet::GroupId;
-use serde::Serialize;
 
 use crate::database::{Row, Section, SlotRows, SlotView};
-use crate::key::{NameRange, row_name};
+use crate::engine::Direction;
+use crate::key::{NameRange, row_name, table_prefix};
+use crate::read_errors::FirstError;
 use crate::row::{RowContent, TypedRow};
 use crate::table::Schema;
-use crate::{Error, HasPrefix, Key, Table, Value};
+use crate::{Cursor, Error, HasPrefix, Key, Page, Table, Value};
 
 /// All tables at one log index. Later commands do not change it. Reads may wait for the disk.
 ///
@@ -20,10 +20,11 @@ pub struct View {
     pub(crate) stored: SlotView,
     pub(crate) schema: Schema,
     pub(crate) group: GroupId,
+    pub(crate) page_bytes_max: usize,
     pub(crate) first_error: FirstError,
 }
 
-/// The keys and values of a range, in order. Use `rev` to begin at the last key. There are no rows after an error.
+/// The keys and values of a range, in order. There are no rows after an error.
 ///
 /// These are the rows as they were when the range was opened. So a transaction may change them in its loop.
 #[must_use = "rows are read only when they are iterated"]
@@ -31,12 +32,10 @@ pub struct Rows<K, V> {
     table: Table<K, V>,
     /// `None` after an error was returned.
     stored: Option<Result<SlotRows, Error>>,
+    direction: Direction,
+    page_bytes_max: usize,
     first_error: FirstError,
 }
-
-/// Keeps an error that the application may ignore. Otherwise, `get(…).ok()` would let one member take a failed read for a missing row.
-#[derive(Clone, Default)]
-pub(crate) struct FirstError(Arc<OnceLock<Error>>);
 
 impl View {
     /// The value of a key.
@@ -53,12 +52,17 @@ impl View {
     /// # Errors
     ///
     /// If the row cannot be read.
-    pub fn first<K: Key, V: Value>(&self, table: Table<K, V>) -> Result<Option<(K, V)>, Error> {
-        self.range(table, ..).next().transpose()
+    pub fn first<K: Key + Ord, V: Value>(&self, table: Table<K, V>) -> Result<Option<(K, V)>, Error> {
+        self.all(table).next().transpose()
     }
 
-    /// The rows with these keys, such as `10..20`, or `..` for all. A range that ends before its start is empty.
-    pub fn range<K: Key, V: Value>(&self, table: Table<K, V>, keys: impl RangeBounds<K>) -> Rows<K, V> {
+    /// All rows of a table.
+    pub fn all<K: Key, V: Value>(&self, table: Table<K, V>) -> Rows<K, V> {
+        self.rows(table, Ok(NameRange::of_table(table.declaration.name)))
+    }
+
+    /// The rows with these keys, such as `10..20`. A range that ends before its start is empty.
+    pub fn range<K: Key + Ord, V: Value>(&self, table: Table<K, V>, keys: impl RangeBounds<K>) -> Rows<K, V> {
         self.rows(table, NameRange::of_keys(table.declaration.name, &keys))
     }
 
@@ -66,13 +70,13 @@ impl View {
     ///
     /// ```
     /// # use quorate_tables::{Error, Table, View};
-    /// const LETTERS: Table<(u64, u32), String> = Table::new("letters");
-    ///
+    /// # struct Mail;
+    /// # quorate_tables::tables! { for Mail; const LETTERS: Table<(u64, u32), String> = Table::new("letters"); }
     /// fn newest_ten(view: &View, tenant: u64) -> Result<Vec<((u64, u32), String)>, Error> {
     ///     view.with_prefix(LETTERS, &(tenant,)).rev().take(10).collect()
     /// }
     /// ```
-    pub fn with_prefix<K: Key + HasPrefix<P>, V: Value, P: Serialize>(
+    pub fn with_prefix<K: Key + HasPrefix<P>, V: Value, P: Key + Ord>(
         &self,
         table: Table<K, V>,
         prefix: &P,
@@ -108,29 +112,102 @@ impl View {
     fn rows<K, V>(&self, table: Table<K, V>, names: Result<NameRange, Error>) -> Rows<K, V> {
         let names = self.schema.check_listed(&table.declaration).map_err(Error::local).and(names);
         let stored = names.map(|names| self.stored.range(Section::Data, &names.start, names.end.as_deref()));
-        Rows { table, stored: Some(stored), first_error: self.first_error.clone() }
+        Rows {
+            table,
+            stored: Some(stored),
+            direction: Direction::Forward,
+            page_bytes_max: self.page_bytes_max,
+            first_error: self.first_error.clone(),
+        }
     }
 }
 
 impl<K: Key, V: Value> Rows<K, V> {
-    fn advance(
-        &mut self,
-        step: fn(&mut SlotRows) -> Option<io::Result<Row>>,
-    ) -> Option<Result<(K, V), Error>> {
-        let row = match self.stored.as_mut()? {
-            Ok(stored) => step(stored)?.and_then(|row| self.decode(&row)).map_err(Error::local),
-            Err(error) => Err(error.clone()),
-        };
-        if row.is_err() {
-            self.stored = None;
-        }
-        Some(self.first_error.note(row))
+    /// The same rows in the opposite order.
+    pub fn rev(self) -> Self {
+        Self { direction: self.direction.opposite(), ..self }
     }
 
-    fn decode(&self, row: &Row) -> io::Result<(K, V)> {
-        let RowContent { key, value } =
-            TypedRow::decode(&self.table.declaration, &row.key, &row.value)?.content;
+    /// The number of rows. Reads all of them.
+    ///
+    /// # Errors
+    ///
+    /// If a row cannot be read.
+    pub fn count(mut self) -> Result<u64, Error> {
+        let mut count = 0;
+        while self.next_stored(self.direction)?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// The first rows after `cursor`: at most `limit`, and at least one if there is any. Pass `None` for the first page, and
+    /// [`Page::next`] for the following one.
+    ///
+    /// Outside of a transaction, a page also ends at [`PAGE_BYTES_MAX`](crate::PAGE_BYTES_MAX). Each page shows the rows of its own view, so
+    /// a row that stays in the range throughout is on exactly one page.
+    ///
+    /// ```
+    /// # use quorate_tables::{Cursor, Error, Page, Table, View};
+    /// # struct Mail;
+    /// # quorate_tables::tables! { for Mail; const LETTERS: Table<(u64, u32), String> = Table::new("letters"); }
+    /// fn newest_first(view: &View, tenant: u64, cursor: Option<Cursor>) -> Result<Page<(u64, u32), String>, Error> {
+    ///     view.with_prefix(LETTERS, &(tenant,)).rev().page(cursor, 20)
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// If a row cannot be read.
+    pub fn page(mut self, cursor: Option<Cursor>, limit: usize) -> Result<Page<K, V>, Error> {
+        let table = table_prefix(self.table.declaration.name);
+        if let (Some(cursor), Some(Ok(stored))) = (cursor, &mut self.stored) {
+            stored.skip_to(Section::Data, &[&table[..], &cursor.position].concat(), self.direction);
+        }
+
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut last: Option<Row> = None;
+        while let Some(row) = self.next_stored(self.direction)? {
+            if let Some(last) = last.filter(|_| rows.len() >= limit || bytes >= self.page_bytes_max) {
+                let mut position = last.key.to_vec().split_off(table.len());
+                if self.direction == Direction::Forward {
+                    position.push(0);
+                }
+                return Ok(Page { rows, next: Some(Cursor { position }) });
+            }
+            rows.push(self.decode(&row)?);
+            bytes += row.value.len();
+            last = Some(row);
+        }
+        Ok(Page { rows, next: None })
+    }
+
+    fn advance(&mut self, direction: Direction) -> Option<Result<(K, V), Error>> {
+        let row = self.next_stored(direction).transpose()?;
+        Some(row.and_then(|row| self.decode(&row)))
+    }
+
+    fn next_stored(&mut self, direction: Direction) -> Result<Option<Row>, Error> {
+        let row = match &mut self.stored {
+            None => Ok(None),
+            Some(Ok(stored)) => direction.next(stored).transpose().map_err(Error::local),
+            Some(Err(error)) => Err(error.clone()),
+        };
+        self.end_at_error(row)
+    }
+
+    fn decode(&mut self, row: &Row) -> Result<(K, V), Error> {
+        let row = TypedRow::decode(&self.table.declaration, &row.key, &row.value).map_err(Error::local);
+        let RowContent { key, value } = self.end_at_error(row)?.content;
         Ok((key, value))
+    }
+
+    fn end_at_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+        if result.is_err() {
+            self.stored = None;
+        }
+        self.first_error.note(result)
     }
 }
 
@@ -138,7 +215,7 @@ impl<K: Key, V: Value> Iterator for Rows<K, V> {
     type Item = Result<(K, V), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.advance(SlotRows::next)
+        self.advance(self.direction)
     }
 
     fn last(mut self) -> Option<Self::Item> {
@@ -148,21 +225,7 @@ impl<K: Key, V: Value> Iterator for Rows<K, V> {
 
 impl<K: Key, V: Value> DoubleEndedIterator for Rows<K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.advance(SlotRows::next_back)
-    }
-}
-
-impl FirstError {
-    pub(crate) fn note<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
-        if let Err(error) = &result {
-            self.0.get_or_init(|| error.clone());
-        }
-        result
-    }
-
-    /// Replaces what the application has returned by the first error, if there was one.
-    pub(crate) fn or<T>(&self, returned: Result<T, Error>) -> Result<T, Error> {
-        self.0.get().cloned().map_or(returned, Err)
+        self.advance(self.direction.opposite())
     }
 }
 

@@ -196,6 +196,6 @@ async fn one_group_becomes_many() {
         let expected = [0, 2, 4].map(|tenant| ((tenant + id, "a".to_owned()), 300_000));
         assert_eq!(fleet.group(id).read(letters).await.unwrap(), expected.into());
         let timers = fleet.group(id).read(|tables| tables.view().range(TIMERS, ..).count()).await.unwrap();
-        assert_eq!(timers as u64, id);
+        assert_eq!(timers.unwrap(), id);
     }
 }

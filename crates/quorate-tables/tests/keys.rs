@@ -1,19 +1,22 @@
 //! Tables sort as a `BTreeSet` of their keys does.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::marker::PhantomData;
+use std::net::IpAddr;
 use std::ops::{Bound, RangeBounds as _};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use quorate_node::DiskStateMachine as _;
-use quorate_tables::{Error, KEY_BYTES_MAX, Key, Tables};
-use rust_decimal::Decimal;
+use quorate_tables::{Error, KEY_BYTES_MAX, Key, Tables, Unordered};
 use serde::{Deserialize, Serialize};
 use tempfile::tempdir;
 use uuid::Uuid;
 
 use crate::one_table::{OneTable, snapshot_of};
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Key)]
 enum Part {
     Unit,
     Text(String),
@@ -23,7 +26,7 @@ enum Part {
     Id(Id),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Key)]
 struct Id(Uuid);
 
 type Pairs = OneTable<(Part, u8), ()>;
@@ -85,8 +88,81 @@ fn a_key_above_the_limit_is_never_stored_and_still_bounds_a_range() {
     assert_eq!(keys_of(view.range(Texts::TABLE, huge..)), ["z"]);
 }
 
+/// Checks that keys sort as their `Ord` does, and have the bytes that release 0.1.5 took from serde.
+#[track_caller]
+fn assert_order_and_bytes<K: Key + Ord + Clone + Debug>(keys: impl IntoIterator<Item = K>) {
+    let keys = BTreeSet::from_iter(keys);
+    let folders = [tempdir().unwrap(), tempdir().unwrap()];
+    let ordered =
+        OneTable::<K, ()>::fill(folders[0].path(), keys.iter().map(|key| (key.clone(), ()))).unwrap();
+    assert_eq!(keys_of(ordered.view().all(OneTable::<K, ()>::TABLE)), Vec::from_iter(keys.clone()));
+
+    let wrapped = keys.into_iter().map(|key| (Unordered(key), ()));
+    let serialized = OneTable::<Unordered<K>, ()>::fill(folders[1].path(), wrapped).unwrap();
+    assert_eq!(snapshot_of(&ordered), snapshot_of(&serialized));
+}
+
 #[test]
-fn a_key_that_would_sort_wrongly_is_rejected() {
+fn the_known_types_keep_their_order_and_their_bytes() {
+    assert_order_and_bytes([i128::MIN, -1, 0, i128::MAX]);
+    assert_order_and_bytes([Duration::ZERO, Duration::from_nanos(999_999_999), Duration::from_secs(1)]);
+    assert_order_and_bytes(["10.0.0.2", "9.0.0.1", "::1", "fe80::1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+    assert_order_and_bytes([None, Some(None), Some(Some(()))]);
+    assert_order_and_bytes([Ok(255_u8), Err(false), Ok(0)]);
+    assert_order_and_bytes([vec![], vec![vec![]], vec![vec![0_u8]], vec![vec![255], vec![]]]);
+    assert_order_and_bytes([BTreeSet::new(), [2_u8, 1].into(), [2].into()]);
+    assert_order_and_bytes([[1_u8, 255], [2, 0]].map(Box::new));
+    assert_order_and_bytes([&b""[..], b"\0", b"\0\xff", b"\x01"].map(bytes::Bytes::from_static));
+}
+
+#[test]
+fn derived_keys_keep_their_order_and_their_bytes() {
+    macro_rules! keys {
+        ($($item:item)*) => {$(#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Key)] $item)*};
+    }
+    keys! {
+        #[serde(rename = "Stored")]
+        struct Renamed(u8);
+        #[serde(transparent)]
+        struct Transparent { number: i8 }
+        struct Marked<T>(u8, #[serde(skip)] PhantomData<T>);
+        struct Unit;
+        #[serde(rename_all = "camelCase")]
+        struct Fields { first_part: Renamed, #[serde(rename = "other")] r#type: Transparent, r#in: Unit, marked: Marked<Unit> }
+        #[serde(rename_all = "kebab-case", rename_all_fields = "UPPERCASE")]
+        enum Nested { NoPart, Parts(Vec<Nested>), OneField { encoder: u8 } }
+        #[repr(u8)]
+        enum Ascending { Low = 1, Next(u8), High = 1 << 7 }
+    }
+    let fields = |first, second| Fields {
+        first_part: Renamed(first),
+        r#type: Transparent { number: second },
+        r#in: Unit,
+        marked: Marked(3, PhantomData),
+    };
+    assert_order_and_bytes([fields(1, 0), fields(1, -1), fields(0, 5)]);
+    assert_order_and_bytes([
+        Nested::NoPart,
+        Nested::Parts(vec![Nested::NoPart]),
+        Nested::OneField { encoder: 1 },
+    ]);
+    assert_order_and_bytes([Ascending::High, Ascending::Next(2), Ascending::Low]);
+}
+
+#[test]
+fn an_unordered_part_keeps_the_prefixes_before_it() {
+    type Files = OneTable<(u8, Unordered<PathBuf>), ()>;
+    let folder = tempdir().unwrap();
+    let keys =
+        [(1, "docs/a"), (1, "docs.old"), (2, "")].map(|(user, path)| (user, Unordered(PathBuf::from(path))));
+    let view = Files::fill(folder.path(), keys.clone().map(|key| (key, ()))).unwrap().view();
+
+    assert!(keys.iter().all(|key| view.get(Files::TABLE, key).unwrap().is_some()));
+    assert_eq!(view.with_prefix(Files::TABLE, &(1,)).count().unwrap(), 2);
+}
+
+#[test]
+fn an_unordered_key_that_would_lose_a_part_is_rejected() {
     fn assert_rejected<K: Key>(key: K) {
         let folder = tempdir().unwrap();
         let empty = OneTable::<K, ()>::fill(folder.path(), []).unwrap();
@@ -95,16 +171,14 @@ fn a_key_that_would_sort_wrongly_is_rejected() {
         let error = OneTable::<K, ()>::fill(tempdir().unwrap().path(), [(key, ())]).unwrap_err();
         assert!(error.to_string().contains("`rows` cannot be stored"), "{error}");
     }
-    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, Serialize, Deserialize)]
     struct Partial {
         stored: u8,
         #[serde(skip)]
         skipped: u8,
     }
-    assert_rejected(Partial { stored: 1, skipped: 2 });
-    assert_rejected((1, Reverse(2)));
-    assert_rejected(Decimal::TEN);
-    assert_rejected(BTreeMap::from([(1, 2)]));
+    assert_rejected(Unordered(Partial { stored: 1, skipped: 2 }));
+    assert_rejected((1, Unordered(BTreeMap::from([(1, 2)]))));
 }
 
 /// The file also pins the names and the contents of rows.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_node::{Disk, Failed, Snapshot as _, StateMachine, Time};
 use quorate_tables::{
-    AnyTable, Error, Loader, Rejection, Table, TableMachine, Tables, Transaction, Value, View,
+    AnyTable, Error, HasTables, Loader, Rejection, Table, TableMachine, Tables, Transaction, Value, View,
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) type LetterId = (u64, String);
 pub(crate) type Response = Result<(), Rejection>;
 
-pub(crate) const TIMERS: Table<(Time, LetterId), ()> = Table::new("timers");
+pub(crate) const TIMERS: Table<(Time, LetterId), ()> = Table::new("timers").listed();
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
@@ -65,7 +65,7 @@ impl Letter for NewLetter {
 pub(crate) struct Mail<L = OldLetter>(PhantomData<L>);
 
 impl<L: Letter> Mail<L> {
-    pub(crate) const LETTERS: Table<LetterId, L> = Table::new("letters");
+    pub(crate) const LETTERS: Table<LetterId, L> = Table::new("letters").listed();
 
     fn letter(bytes: usize) -> L {
         let mut letter = L::default();
@@ -80,12 +80,16 @@ pub(crate) fn letters<L: Letter>(tables: &Disk<Tables<Mail<L>>>) -> BTreeMap<Let
     rows.map(|(id, mut letter)| (id, letter.text().len())).collect()
 }
 
+/// `tables!` takes no generic types.
+impl<L: Letter> HasTables for Mail<L> {
+    const TABLES: &'static [&'static dyn AnyTable] = &[&Self::LETTERS, &TIMERS];
+}
+
 impl<L: Letter> TableMachine for Mail<L> {
     type Command = Command;
     type Response = Response;
     /// The tenant of a new letter.
     type Event = u64;
-    const TABLES: &'static [&'static dyn AnyTable] = &[&Self::LETTERS, &TIMERS];
     const USES_TIME: bool = true;
 
     fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<Response, Error> {

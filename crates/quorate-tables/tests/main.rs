@@ -5,5 +5,7 @@ mod clusters;
 mod keys;
 mod mail;
 mod one_table;
+mod pages;
+mod real_nodes;
 mod released_data;
 mod types;

@@ -4,7 +4,9 @@ use std::marker::PhantomData;
 use std::path::Path;
 
 use quorate_node::{DiskStateMachine, Failed};
-use quorate_tables::{AnyTable, Error, Key, Rejection, Table, TableMachine, Tables, Transaction, Value};
+use quorate_tables::{
+    AnyTable, Error, HasTables, Key, Rejection, Table, TableMachine, Tables, Transaction, Value,
+};
 
 /// The same table under another name, and with the field `note` dropped.
 pub(crate) const RENAMED: u8 = 1;
@@ -15,9 +17,10 @@ pub(crate) struct OneTable<K, V, const VARIANT: u8 = 0>(PhantomData<(K, V)>);
 impl<K: Key, V: Value, const VARIANT: u8> OneTable<K, V, VARIANT> {
     pub(crate) const TABLE: Table<K, V> = match VARIANT {
         RENAMED => Table::new("others"),
-        DROPPING => Table::new("rows").dropping(&["value.note"]),
+        DROPPING => Table::new("rows").dropping(&["value.note", "value.members[].note"]),
         _ => Table::new("rows"),
-    };
+    }
+    .listed();
 
     pub(crate) fn fill(
         folder: &Path,
@@ -35,11 +38,14 @@ impl<K: Key, V: Value, const VARIANT: u8> OneTable<K, V, VARIANT> {
     }
 }
 
+impl<K: Key, V: Value, const VARIANT: u8> HasTables for OneTable<K, V, VARIANT> {
+    const TABLES: &'static [&'static dyn AnyTable] = &[&Self::TABLE];
+}
+
 impl<K: Key, V: Value, const VARIANT: u8> TableMachine for OneTable<K, V, VARIANT> {
     type Command = ();
     type Response = ();
     type Event = ();
-    const TABLES: &'static [&'static dyn AnyTable] = &[&Self::TABLE];
 
     fn apply(_: &mut Transaction<Self>, (): ()) -> Result<(), Error> {
         Ok(())

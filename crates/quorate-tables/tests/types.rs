@@ -81,6 +81,37 @@ fn a_field_may_go_only_while_it_has_its_default_or_on_purpose() {
     stored.accepts::<OneTable<u8, Noted>>();
 }
 
+#[derive(Serialize, Deserialize)]
+struct Team<M> {
+    members: BTreeMap<String, M>,
+    #[serde(default)]
+    owed_cents: u64,
+}
+
+fn team(names: impl IntoIterator<Item = String>) -> Team<Noted> {
+    Team { members: names.into_iter().map(|name| (name, noted("late"))).collect(), owed_cents: 500 }
+}
+
+#[test]
+fn a_field_is_dropped_below_any_key_of_a_map() {
+    let names = ["ann", "ann@example.org", "", "a[1]", "note"];
+    let stored = Stored::new((0_u8..).zip(names.map(|name| team([name.to_owned()]))));
+    stored.refuses::<OneTable<u8, Team<Plain>>>("`value.members[].note`");
+    stored.accepts::<OneTable<u8, Team<Plain>, DROPPING>>();
+}
+
+#[test]
+fn many_dropped_fields_hide_no_other_loss() {
+    #[derive(Serialize, Deserialize)]
+    struct Renamed {
+        members: BTreeMap<String, Plain>,
+        #[serde(default)]
+        debt_cents: u64,
+    }
+    let stored = Stored::new([(1_u8, team((0..300).map(|number| format!("user {number}"))))]);
+    stored.refuses::<OneTable<u8, Renamed, DROPPING>>("`value.owed_cents`");
+}
+
 #[test]
 fn a_table_may_go_only_without_rows() {
     let stored = Stored::new([(1_u8, noted(""))]);
@@ -92,7 +123,7 @@ fn a_table_may_go_only_without_rows() {
 #[test]
 fn a_key_keeps_its_meaning() {
     macro_rules! keys {
-        ($($item:item)*) => {$(#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)] $item)*};
+        ($($item:item)*) => {$(#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, quorate_tables::Key)] $item)*};
     }
     keys! {
         struct User(u8);

@@ -5,12 +5,15 @@ use std::io::Read;
 
 use quorate_node::Failed;
 use quorate_node::fleet::GroupId;
-use quorate_tables::{AnyTable, Error, Loader, Rejection, Table, TableMachine, Transaction, View};
+use quorate_tables::{Error, Loader, Rejection, Table, TableMachine, Transaction, View, tables};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const PAIRS: Table<String, String> = Table::new("pairs");
-/// Has one row, or none while the head [is initial](Head::is_initial).
-pub(crate) const HEAD: Table<(), Head> = Table::new("head");
+tables! {
+    for Range;
+    pub(crate) const PAIRS: Table<String, String> = Table::new("pairs");
+    /// Has one row, or none while the head [is initial](Head::is_initial).
+    pub(crate) const HEAD: Table<(), Head> = Table::new("head");
+}
 
 /// The group that has all keys at first, and keeps the lowest ones.
 pub(crate) const FIRST: GroupId = 0;
@@ -114,7 +117,6 @@ impl TableMachine for Range {
     type Response = Response;
     type Event = ();
 
-    const TABLES: &[&dyn AnyTable] = &[&PAIRS, &HEAD];
     const COMMAND_VERSION: u32 = 1;
 
     fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<Response, Error> {

@@ -54,7 +54,7 @@ async fn fill(store: &Store, keys: &[String]) {
 }
 
 async fn count_pairs(store: &Store, group: u64) -> usize {
-    store.fleet.group(group).read(|range| range.view().range(PAIRS, ..).count()).await.unwrap()
+    store.fleet.group(group).read(|range| range.view().all(PAIRS).count()).await.unwrap().unwrap() as usize
 }
 
 async fn check(store: &Store, keys: &[String]) {

@@ -311,6 +311,12 @@ pub enum ReadError {
         "the state of this node differs from that of the majority; use another member, and refill this one"
     )]
     Diverged,
+    /// The read has met an error in the tables of this node, so its result may lack rows.
+    #[error("this member cannot read its state: {cause}; use another member")]
+    Unreadable {
+        /// The error of the tables.
+        cause: String,
+    },
 }
 
 impl ReadError {

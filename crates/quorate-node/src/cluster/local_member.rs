@@ -166,7 +166,7 @@ impl LocalMember {
                 tracing::warn!(%error, "the data directory could not be marked as retired");
             }
         }
-        if let Err(error) = self.state.backing.close().await {
+        if let Err(error) = self.state.backing.close(self.lifecycle.is_graceful_stop()).await {
             tracing::warn!(%error, "the state was not closed in order");
         }
         if let Some(types) = self.state.command_types().filter(|types| !types.is_stored()).cloned()

@@ -27,9 +27,9 @@ impl<S: StateMachine> Node<S> {
         Ok(Box::new(move || {
             let _no_transaction = state.transactions.read_blocking();
             let locked = state.read();
-            let value = read(&locked);
+            let value = locked.guard_read(|| read(&locked))?;
             let index = state.index().max(replicated.applied().unwrap_or(0));
-            (value, index)
+            Ok((value, index))
         }))
     }
 
@@ -56,7 +56,7 @@ impl<S: StateMachine> Node<S> {
 
     pub(super) fn read_whole<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
         match self.state.read_whole() {
-            Some(state) => Ok(read(&state)),
+            Some(state) => state.guard_read(|| read(&state)).map_err(|cause| ReadError::Unreadable { cause }),
             None => Err(ReadError::Stopped(self.inner.local.cause_of_stop("the state machine panicked"))),
         }
     }

@@ -265,6 +265,7 @@ impl From<ReadError> for ApiError {
             ReadError::SnapshotFailed { .. } => Self::conflict("snapshot_failed", error),
             ReadError::Uninitialized => Self::unavailable("uninitialized", error),
             ReadError::Diverged => Self::unavailable("diverged", error),
+            ReadError::Unreadable { .. } => Self::unavailable("io", error),
             ReadError::LogOnly => Self::unavailable("log_only", error),
             _ => Self::unavailable("stopped", error),
         }

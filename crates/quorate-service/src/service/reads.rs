@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use quorate_codec::json::Source;
 use quorate_host::Host;
+use quorate_node::disk::StateView;
 use quorate_node::events::FeedError;
 use quorate_node::fleet::{Group, GroupError};
 use quorate_node::{Disk, DiskStateMachine, Failed, Feed, Node, StateMachine};
@@ -133,7 +134,8 @@ where
             let query = read.decode()?;
             let (view, index) = state.read_on_thread(read.is_stale, permits.clone(), Disk::take_view).await?;
             let view = view.map_err(unreadable_state)?;
-            let answered = on_thread(permits, move || answer(&view, query)).await?;
+            let answered =
+                on_thread(permits, move || StateView::guarded(&view, |view| answer(view, query))).await?;
             StateAnswer::of(&answered.map_err(unreadable_state)?, index)
         })
     })
@@ -209,12 +211,13 @@ impl<S: StateMachine> LocalState<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<(T, Option<u64>), ApiError> {
         // The wait for a leader comes before the permit, so that a group without a quorum takes none from the others.
-        let (value, index) = match self {
+        let read = match self {
             Self::Node(node) => on_thread(permits, node.prepare_read(is_stale, read).await?).await?,
             Self::Group(group) => {
                 on_thread(permits, group.prepare_read(is_stale, read).await.map_err(unread)?).await?
             }
         };
+        let (value, index) = read.map_err(|cause| unreadable_state(cause.into()))?;
         Ok((value, (!is_stale).then_some(index)))
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_node::fleet::{GroupId, Limits, Slot, StorageEngine};
 use quorate_node::{Batch, Disk, DiskStateMachine, Failed, Feed, StateMachine};
 use quorate_service::{FleetService, Service};
-use quorate_tables::{AnyTable, Error, Rejection, Table, TableMachine, Tables, Transaction};
+use quorate_tables::{AnyTable, Error, HasTables, Rejection, Table, TableMachine, Tables, Transaction};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -167,18 +167,21 @@ impl<R: Row> Ledger for InMemory<R> {
 
 pub(super) struct InTables<R>(PhantomData<R>);
 
-const BOOKS: Table<(), Books> = Table::new("books");
+const BOOKS: Table<(), Books> = Table::new("books").listed();
 
 impl<R: Row> InTables<R> {
     /// By log index. Its rows change their type with the release.
-    const BOOKINGS: Table<u64, R> = Table::new("bookings");
+    const BOOKINGS: Table<u64, R> = Table::new("bookings").listed();
+}
+
+impl<R: Row> HasTables for InTables<R> {
+    const TABLES: &'static [&'static dyn AnyTable] = &[&BOOKS, &Self::BOOKINGS];
 }
 
 impl<R: Row> TableMachine for InTables<R> {
     type Command = Command<R>;
     type Response = Receipt;
     type Event = Option<f64>;
-    const TABLES: &'static [&'static dyn AnyTable] = &[&BOOKS, &Self::BOOKINGS];
 
     fn apply(tx: &mut Transaction<Self>, mut command: Command<R>) -> Result<Receipt, Error> {
         if let Command::Book(rows) = &mut command

@@ -198,7 +198,7 @@ impl SlotFiles {
         store.set_size(directory.stored_bytes());
         // The last process may have ended before it returned the space of its deletions.
         let freed = if directory.next_number > 0 { FREED_MIN } else { 0 };
-        store.reclaim(directory.garbage(), freed);
+        store.reclaim(directory.garbage(), freed, directory.stored_bytes());
         Self {
             store,
             durable: Mutex::new(directory),
@@ -217,12 +217,14 @@ impl SlotFiles {
                 .map(|(key, value)| (directory::name(*number, key), value.as_deref().map(Vec::from)))
         });
         let mut rows = iter::once((directory::NAME.to_vec(), Some(encoded))).chain(rows);
+        let size = directory.stored_bytes();
+        let freed = durable.freed_in(directory);
         self.store
-            .add(&mut rows, bytes as u64, directory.stored_bytes())
+            .add(&mut rows, bytes as u64, size.saturating_add(freed))
             .map_err(retry_without_descriptors)?;
 
         // Not earlier: a crash would bring back a destroyed slot that lacks some of its rows.
-        self.store.reclaim(directory.garbage(), durable.freed_in(directory));
+        self.store.reclaim(directory.garbage(), freed, size);
         let earlier = mem::replace(durable, directory.clone()).records.into_values();
         let mut destroyed = self.destroyed.lock();
         destroyed.extend(earlier.filter(|record| !directory.records.contains_key(&record.number)));

@@ -3,9 +3,10 @@
 use std::ops::{Bound, Range};
 use std::{io, iter};
 
-use super::SlotView;
 use super::buffer::{Changes, Key, SlotSnapshot};
 use super::directory::{self, NUMBER_BYTES};
+use super::view::bound;
+use super::{Section, SlotView};
 use crate::engine::gaps::{GapKey as _, KeySpan, SpanEnd};
 use crate::engine::{Direction, Names, Row, Slice};
 
@@ -37,6 +38,17 @@ struct Cursor {
 impl SlotRows {
     pub(super) fn new(view: SlotView, keys: Range<Key>) -> Self {
         Self { rest: keys, front: None, back: None, tombstones: 0, view }
+    }
+
+    /// Leaves out the rows before this name, or backwards those from it on.
+    pub(crate) fn skip_to(&mut self, section: Section, name: &[u8], direction: Direction) {
+        let key = bound(section, name);
+        match direction {
+            Direction::Forward => self.rest.start = key.max(self.rest.start.clone()),
+            Direction::Backward => self.rest.end = key.min(self.rest.end.clone()),
+        }
+        self.front = None;
+        self.back = None;
     }
 
     fn step(&mut self, direction: Direction) -> Option<io::Result<Row>> {

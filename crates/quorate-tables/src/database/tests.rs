@@ -800,3 +800,14 @@ fn rows_are_stored_as_before_and_other_formats_are_refused() {
         assert_eq!(Database::open(&disk.folder).err().unwrap().kind(), ErrorKind::Unsupported);
     });
 }
+
+#[test]
+fn a_bound_may_be_longer_than_the_tree_allows() {
+    real(|disk| {
+        let store = engine::open(&disk.folder, Layout::Single, MIB).unwrap();
+        let mut rows = [1, 2].into_iter().map(|name| (vec![name], Some(vec![name])));
+        store.add(&mut rows, 1, 1).unwrap();
+        let found = store.rows().range(vec![1; 70_000]..vec![2; 70_000]).map(|row| row.unwrap().key.to_vec());
+        assert_eq!(Vec::from_iter(found), [[2]]);
+    });
+}

@@ -10,8 +10,7 @@ use quorate_rt::nonpoison::Mutex;
 use super::buffer::{Changes, Commit, Key, SharedGaps, SlotSnapshot};
 use super::directory::{self, Sizes};
 use super::{Database, Section, Slice, SlotRows};
-use crate::engine::ROW_BYTES;
-use crate::engine::{invalid, is_damage, is_device_error};
+use crate::engine::{ROW_BYTES, cut_bound, invalid, is_damage, is_device_error};
 
 /// Maximum sizes of a name and of a value, in bytes. The tree panics at 64 KiB and at 4 GiB.
 const NAME_BYTES_MAX: usize = 60_000;
@@ -86,8 +85,8 @@ impl SlotView {
 
     /// The rows from `start` on and before `end`. Later changes of this view do not affect them.
     pub(crate) fn range(&self, section: Section, start: &[u8], end: Option<&[u8]>) -> SlotRows {
-        let end = end.map_or_else(|| Key::from([section as u8 + 1]), |end| key(section, end));
-        SlotRows::new(self.clone(), key(section, start)..end)
+        let end = end.map_or_else(|| Key::from([section as u8 + 1]), |end| bound(section, end));
+        SlotRows::new(self.clone(), bound(section, start)..end)
     }
 
     /// Size of its own changes in memory, in bytes.
@@ -139,6 +138,10 @@ impl SlotView {
         buffer.record.health.check(|| name.clone()..[&*name, &[0]].concat())?;
         Ok(value)
     }
+}
+
+pub(super) fn bound(section: Section, name: &[u8]) -> Key {
+    key(section, cut_bound(name))
 }
 
 fn key(section: Section, name: &[u8]) -> Key {

@@ -202,7 +202,7 @@ impl Store for Flat {
         })
     }
 
-    fn reclaim(&self, garbage: Garbage, freed: u64) {
+    fn reclaim(&self, garbage: Garbage, freed: u64, _size: u64) {
         let mut state = self.state.lock();
         state.garbage = garbage;
         state.freed_bytes = state.freed_bytes.saturating_add(freed);

@@ -24,7 +24,7 @@ use crate::engine::filter::{Control, Filters};
 use crate::engine::merges::{LARGE_VALUES_FILE_BYTES, LARGE_VALUES_PART, Merges};
 use crate::engine::runs::Runs;
 use crate::engine::{
-    Garbage, GiveUp, Layers, Layout, Names, Put, Row, Rows, Store, Stored, TooLarge, invalid,
+    Garbage, GiveUp, Layers, Layout, Names, Put, Row, Rows, Store, Stored, TooLarge, cut_bound, invalid,
 };
 
 /// Values from this size on are in files of their own, in bytes. So they are not written again whenever keys are merged.
@@ -154,8 +154,9 @@ impl Store for Tree {
         self.merges.merger(&self.files, move_readers).merge()
     }
 
-    fn reclaim(&self, garbage: Garbage, _freed: u64) {
+    fn reclaim(&self, garbage: Garbage, _freed: u64, size: u64) {
         self.merges.set_garbage(garbage);
+        *self.files.adding() = size;
     }
 
     fn mend(&self, give_up: GiveUp<'_>) -> io::Result<bool> {
@@ -216,6 +217,7 @@ impl Rows for TreeVersion {
     }
 
     fn range(&self, range: Names) -> Box<dyn Iterator<Item = io::Result<Row>>> {
+        let range = cut_bound(&range.start).to_vec()..cut_bound(&range.end).to_vec();
         let mut rows = Some(guard(|| Ok(self.tree.range(range, *self.end, None))));
         Box::new(iter::from_fn(move || {
             let mut open = match rows.take()? {

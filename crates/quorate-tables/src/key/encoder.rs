@@ -12,30 +12,53 @@
 //! The *shape* is a hash of the types of the scalars, and of the names of fields, variants and newtypes. Without it, a program could
 //! read the key `(UserId, TeamId)` as `(TeamId, UserId)`.
 
-use std::any::type_name;
 use std::fmt::Display;
 
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Impossible, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Common types that do not sort as what they serialize, and that a serializer cannot recognize in another way.
-const MISORDERED: [&str; 2] = ["core::cmp::Reverse", "rust_decimal::"];
-
 type Result<T = ()> = std::result::Result<T, Error>;
 
-pub(super) struct KeyEncoder {
+/// Collects the bytes of a key. Public only for `derive(Key)`.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct KeyEncoder {
     pub(super) bytes: Vec<u8>,
     pub(super) shape: u64,
+    /// Why a part has no encoding.
+    pub(super) error: Option<Error>,
 }
 
 impl KeyEncoder {
-    pub(super) fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Result {
-        let name = type_name::<T>();
-        if MISORDERED.iter().any(|misordered| name.contains(misordered)) {
-            return Err(unordered(name));
+    /// Begins a field or a newtype.
+    pub fn name(&mut self, name: &str) {
+        self.push(name, &[]);
+    }
+
+    /// Begins a variant.
+    pub fn variant(&mut self, index: u32, name: &str) {
+        self.push(name, &index.to_be_bytes());
+    }
+
+    pub(super) fn option(&mut self, is_some: bool) {
+        self.push(if is_some { "Some" } else { "None" }, &[is_some.into()]);
+    }
+
+    /// Begins an element of a list.
+    pub(super) fn element(&mut self) {
+        self.bytes.push(1);
+    }
+
+    pub(super) fn end_list(&mut self) {
+        self.push("seq", &[0]);
+    }
+
+    /// Adds a part as serde sees it. The caller knows whether that sorts as the part does.
+    pub(super) fn serialized(&mut self, part: &impl Serialize) {
+        if let Err(error) = part.serialize(&mut *self) {
+            self.error.get_or_insert(error);
         }
-        part.serialize(self)
     }
 
     fn push(&mut self, shape: &str, bytes: &[u8]) {
@@ -54,8 +77,8 @@ impl KeyEncoder {
     }
 }
 
-fn unordered(what: &str) -> Error {
-    Error::custom(format_args!("{what} would sort wrongly in a key; use an integer or a string"))
+fn unsupported(what: &str) -> Error {
+    Error::custom(format_args!("{what} cannot be a part of a key; use an integer or a string"))
 }
 
 macro_rules! integers {
@@ -106,13 +129,13 @@ impl ser::Serializer for &mut KeyEncoder {
     }
 
     fn serialize_none(self) -> Result {
-        self.push("None", &[0]);
+        self.option(false);
         Ok(())
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        self.push("Some", &[1]);
-        self.part(value)
+        self.option(true);
+        value.serialize(self)
     }
 
     fn serialize_unit(self) -> Result {
@@ -124,12 +147,12 @@ impl ser::Serializer for &mut KeyEncoder {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Result {
-        self.push(name, &[]);
-        self.part(value)
+        self.name(name);
+        value.serialize(self)
     }
 
     fn serialize_unit_variant(self, _: &str, index: u32, variant: &str) -> Result {
-        self.push(variant, &index.to_be_bytes());
+        self.variant(index, variant);
         Ok(())
     }
 
@@ -140,17 +163,17 @@ impl ser::Serializer for &mut KeyEncoder {
         variant: &str,
         value: &T,
     ) -> Result {
-        self.push(variant, &index.to_be_bytes());
-        self.part(value)
+        self.variant(index, variant);
+        value.serialize(self)
     }
 
     fn serialize_tuple_variant(self, _: &str, index: u32, variant: &str, _: usize) -> Result<Self> {
-        self.push(variant, &index.to_be_bytes());
+        self.variant(index, variant);
         Ok(self)
     }
 
     fn serialize_struct_variant(self, _: &str, index: u32, variant: &str, _: usize) -> Result<Self> {
-        self.push(variant, &index.to_be_bytes());
+        self.variant(index, variant);
         Ok(self)
     }
 
@@ -171,19 +194,19 @@ impl ser::Serializer for &mut KeyEncoder {
     }
 
     fn serialize_f32(self, _: f32) -> Result {
-        Err(unordered("a float"))
+        Err(unsupported("a float"))
     }
 
     fn serialize_f64(self, _: f64) -> Result {
-        Err(unordered("a float"))
+        Err(unsupported("a float"))
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Self::SerializeMap> {
-        Err(unordered("a map or a flattened struct"))
+        Err(unsupported("a map or a flattened struct"))
     }
 
     fn collect_str<T: Display + ?Sized>(self, _: &T) -> Result {
-        Err(unordered("a value that is formatted as text"))
+        Err(unsupported("a value that is formatted as text"))
     }
 }
 
@@ -192,12 +215,12 @@ impl ser::SerializeSeq for &mut KeyEncoder {
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, element: &T) -> Result {
-        self.bytes.push(1);
-        self.part(element)
+        self.element();
+        element.serialize(&mut **self)
     }
 
     fn end(self) -> Result {
-        self.push("seq", &[0]);
+        self.end_list();
         Ok(())
     }
 }
@@ -209,7 +232,7 @@ macro_rules! tuples {
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, element: &T) -> Result {
-                self.part(element)
+                element.serialize(&mut **self)
             }
 
             fn end(self) -> Result {
@@ -228,12 +251,12 @@ macro_rules! structs {
             type Error = Error;
 
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, field: &T) -> Result {
-                self.push(name, &[]);
-                self.part(field)
+                self.name(name);
+                field.serialize(&mut **self)
             }
 
             fn skip_field(&mut self, _: &str) -> Result {
-                Err(unordered("a struct with a skipped field"))
+                Err(unsupported("a struct with a skipped field"))
             }
 
             fn end(self) -> Result {

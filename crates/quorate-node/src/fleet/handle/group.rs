@@ -223,7 +223,7 @@ impl<S: StateMachine> Group<S> {
         let state = self.typed(&machine)?;
         Ok(Box::new(move || {
             let locked = state.read();
-            (read(&locked), state.index().max(machine.applied_index()))
+            Ok((locked.guard_read(|| read(&locked))?, state.index().max(machine.applied_index())))
         }))
     }
 
@@ -430,7 +430,10 @@ impl<S: StateMachine> Group<S> {
         loop {
             let changed = machine.changed.notified();
             match state.try_read() {
-                Ok(locked) => return Ok((read(&locked), state.index().max(machine.applied_index()))),
+                Ok(locked) => {
+                    let value = locked.guard_read(|| read(&locked)).map_err(|cause| self.failed(&cause))?;
+                    return Ok((value, state.index().max(machine.applied_index())));
+                }
                 Err(TryLockError::Poisoned(_)) => return Err(self.failed("the state machine panicked")),
                 Err(TryLockError::WouldBlock) => {}
             }

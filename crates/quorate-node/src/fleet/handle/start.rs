@@ -63,9 +63,18 @@ struct OpenStorage {
 }
 
 impl OpenStorage {
-    /// Closing the log waits for its last writes.
-    async fn close(self, host: &Host) {
-        let _ = host.blocking(move || drop(self)).await;
+    /// Closing the log waits for its last writes. With `syncs`, a storage engine first makes all its transactions durable.
+    async fn close(self, host: &Host, syncs: bool) {
+        let close = move || {
+            if syncs
+                && let NewState::Disk(slots) = &self.new_state
+                && let Err(error) = slots.call(|engine| engine.sync())
+            {
+                tracing::warn!(%error, "the states were not synced; the next start applies their last commands again");
+            }
+            drop(self);
+        };
+        let _ = host.blocking(close).await;
     }
 }
 
@@ -158,7 +167,7 @@ async fn start_driver(
     match opened {
         Ok(opened) => Ok(spawn_driver(node, setup, builder.limits, opened, storage)),
         Err(error) => {
-            storage.close(&builder.host).await;
+            storage.close(&builder.host, false).await;
             Err(error)
         }
     }
@@ -242,7 +251,7 @@ fn spawn_driver(
         if let Err(error) = driver.await {
             lifecycle.stop(StopReason::Fatal { cause: format!("the task of the groups failed: {error}") });
         }
-        storage.close(&host).await;
+        storage.close(&host, lifecycle.is_graceful_stop()).await;
         is_down.send_replace(true);
     });
     FleetClient::new(node, setup, limits, requests, down)

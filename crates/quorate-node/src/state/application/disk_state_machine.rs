@@ -151,7 +151,7 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     #[doc(alias = "raft_metadata")]
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
 
-    /// Makes everything durable that is committed, also by an earlier process. May run beside [`apply`](Self::apply).
+    /// Makes everything durable that is committed, also by an earlier process. A graceful stop calls it too. May run beside [`apply`](Self::apply).
     ///
     /// # Errors
     ///
@@ -192,6 +192,12 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         _check_wanted: &mut dyn FnMut() -> io::Result<()>,
     ) -> Result<(Digest, Option<u64>), Failed> {
         Err("this state has no digest".into())
+    }
+
+    /// Runs a query, and fails with the cause if a read of the disk has failed in it, also one whose error the query has ignored.
+    #[doc(hidden)]
+    fn guard_read<T>(&self, read: impl FnOnce() -> T) -> Result<T, String> {
+        Ok(read())
     }
 
     /// Whether the storage engine can use the files of a simulated host, where the faults of a test cluster reach it.
@@ -363,7 +369,15 @@ pub struct Disk<S>(Arc<(S, Option<Arc<DataGuard>>)>);
 pub struct StateView<S: DiskStateMachine> {
     view: S::View,
     /// Keeps the files, also if a snapshot replaces the state.
-    _state: Disk<S>,
+    state: Disk<S>,
+}
+
+impl<S: DiskStateMachine> StateView<S> {
+    /// Runs a query as [`DiskStateMachine::guard_read`] does.
+    #[doc(hidden)]
+    pub fn guarded<T>(this: &Self, read: impl FnOnce(&S::View) -> Result<T, Failed>) -> Result<T, Failed> {
+        S::guard_read(&this.state, || read(&this.view))?
+    }
 }
 
 impl<S: DiskStateMachine> Deref for StateView<S> {
@@ -387,7 +401,7 @@ impl<S: DiskStateMachine> Disk<S> {
     ///
     /// Those of [`DiskStateMachine::view`].
     pub fn take_view(this: &Self) -> Result<StateView<S>, Failed> {
-        Ok(StateView { view: S::view(this)?, _state: this.clone() })
+        Ok(StateView { view: S::view(this)?, state: this.clone() })
     }
 }
 
@@ -464,6 +478,10 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
     fn grows_memory(command: &S::Command) -> bool {
         S::grows_memory(command)
+    }
+
+    fn guard_read<T>(&self, read: impl FnOnce() -> T) -> Result<T, String> {
+        S::guard_read(self, read)
     }
 
     fn memory_bytes(&self) -> Option<u64> {

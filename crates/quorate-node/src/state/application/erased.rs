@@ -25,8 +25,8 @@ use crate::state::application::transaction_lock::TransactionLock;
 /// Writes the snapshot of a frozen state. Only a state on disk can be written more than once. Blocks.
 pub(crate) type WriteSnapshot = Box<dyn FnMut(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// Reads a state under its lock, and returns the result with the index of that state. Blocks.
-pub(crate) type PreparedRead<T> = Box<dyn FnOnce() -> (T, u64) + Send>;
+/// Reads a state under its lock, and returns the result with the index of that state, or why the disk cannot be read. Blocks.
+pub(crate) type PreparedRead<T> = Box<dyn FnOnce() -> Result<(T, u64), String> + Send>;
 
 /// Where in the log a command is applied, and when.
 #[derive(Debug, Clone, Copy)]

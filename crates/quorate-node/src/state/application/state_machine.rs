@@ -290,6 +290,12 @@ pub trait StateMachine: Snapshot {
     fn requested(command: &Self::Command) -> Option<&Self::Command> {
         Some(command)
     }
+
+    /// Runs a query, and fails with the cause if a read of the disk has failed in it, also one whose error the query has ignored.
+    #[doc(hidden)]
+    fn guard_read<T>(&self, read: impl FnOnce() -> T) -> Result<T, String> {
+        Ok(read())
+    }
 }
 
 /// How a state is written to a snapshot and read back.

@@ -173,10 +173,10 @@ impl Backing {
         self.store().map_or(Ok(()), |store| store.sync(position))
     }
 
-    /// Waits for the present transaction. No other one follows.
-    pub(crate) async fn close(&self) -> io::Result<()> {
+    /// Waits for the present transaction. No other one follows. With `syncs`, a storage engine then makes all of them durable.
+    pub(crate) async fn close(&self, syncs: bool) -> io::Result<()> {
         let Some(store) = self.store().cloned() else { return Ok(()) };
-        Host::default().blocking(move || store.close()).await
+        Host::default().blocking(move || store.close(syncs)).await?
     }
 
     fn store(&self) -> Option<&Arc<CurrentStore>> {

@@ -412,9 +412,13 @@ impl CurrentStore {
     }
 
     /// Waits for the end of the present batch. No other one is applied after that. Blocks.
-    pub(crate) fn close(&self) {
+    ///
+    /// A storage engine may write its last changes only when it is dropped, and the process may end before all handles are. The next
+    /// program would then apply those commands again, perhaps with another effect. `syncs` prevents that.
+    pub(crate) fn close(&self, syncs: bool) -> io::Result<()> {
         self.is_closed.store(true, Ordering::Relaxed);
         *self.rows.lock() = None;
+        if syncs { call(|| self.current().store.sync()) } else { Ok(()) }
     }
 
     /// Closes and removes the former states that have no readers left.

@@ -1,0 +1,153 @@
+//! The types whose encoded bytes are known to sort as their `Ord` does, and [`Unordered`] for all others.
+
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZero;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use quorate_node::Time;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Key, KeyEncoder};
+use crate::Value;
+
+/// Makes a key of any serde type, or a part of one, but without an order. It opens all tables of release 0.1.5.
+///
+/// Such a table has [`get`](crate::View::get) and [`all`](crate::View::all), and [prefixes](crate::View::with_prefix) that end before
+/// this part. Ranges do not compile, because this type lacks `Ord`.
+///
+/// Two keys name the same row if they serialize alike in a format that is not human-readable. A `SocketAddr` lacks its scope there, and a
+/// `Decimal` keeps its trailing zeros. A key with a float, a map, a skipped field or a `Display` form is
+/// [rejected](crate::Rejection::Unstorable).
+///
+/// ```
+/// # use {quorate_tables::{Error, Table, Unordered, View, tables}, std::path::PathBuf};
+/// # struct Drive;
+/// tables! {
+///     for Drive;
+///     /// The size of each file, by user and path.
+///     const FILES: Table<(u64, Unordered<PathBuf>), u64> = Table::new("files");
+/// }
+///
+/// fn number_of_files(view: &View, user: u64) -> Result<u64, Error> {
+///     view.with_prefix(FILES, &(user,)).count()
+/// }
+/// ```
+///
+/// ```compile_fail,E0277
+/// # use {quorate_tables::{Table, Unordered, View}, std::path::PathBuf};
+/// fn later_files(view: &View, files: Table<Unordered<PathBuf>, u64>, first: PathBuf) {
+///     let _ = view.range(files, Unordered(first)..);
+/// }
+/// ```
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Unordered<K>(pub K);
+
+impl<K: Value + Eq> Key for Unordered<K> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        encoder.serialized(&self.0);
+    }
+}
+
+macro_rules! as_serialized {
+    ($($type:ty),*) => {$(
+        impl Key for $type {
+            fn encode_key(&self, encoder: &mut KeyEncoder) {
+                encoder.serialized(self);
+            }
+        }
+    )*};
+}
+
+macro_rules! integers {
+    ($($type:ty),*) => { as_serialized!($($type, NonZero<$type>),*); };
+}
+
+integers!(u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize);
+as_serialized!((), bool, char, String, Box<str>, Bytes, Uuid);
+as_serialized!(Time, Duration, SystemTime, IpAddr, Ipv4Addr, Ipv6Addr);
+
+impl<T: 'static> Key for PhantomData<T> {
+    fn encode_key(&self, _: &mut KeyEncoder) {}
+}
+
+impl<K: Key> Key for Box<K> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        K::encode_key(self, encoder);
+    }
+}
+
+impl<K: Key> Key for Option<K> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        encoder.option(self.is_some());
+        if let Some(key) = self {
+            key.encode_key(encoder);
+        }
+    }
+}
+
+impl<K: Key, E: Key> Key for Result<K, E> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        match self {
+            Ok(key) => {
+                encoder.variant(0, "Ok");
+                key.encode_key(encoder);
+            }
+            Err(key) => {
+                encoder.variant(1, "Err");
+                key.encode_key(encoder);
+            }
+        }
+    }
+}
+
+impl<K: Key> Key for Vec<K> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        encode_list(self, encoder);
+    }
+}
+
+impl<K: Key + Ord> Key for BTreeSet<K> {
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        encode_list(self, encoder);
+    }
+}
+
+fn encode_list<'a, K: Key>(elements: impl IntoIterator<Item = &'a K>, encoder: &mut KeyEncoder) {
+    for element in elements {
+        encoder.element();
+        element.encode_key(encoder);
+    }
+    encoder.end_list();
+}
+
+impl<K: Key, const N: usize> Key for [K; N]
+where
+    Self: Value,
+{
+    fn encode_key(&self, encoder: &mut KeyEncoder) {
+        self.iter().for_each(|element| element.encode_key(encoder));
+    }
+}
+
+/// Implements `Key` for the tuple of these elements, and for each shorter one.
+macro_rules! tuples {
+    () => {};
+    ($first:ident $($rest:ident)*) => {
+        impl<$first: Key, $($rest: Key),*> Key for ($first, $($rest),*) {
+            #[expect(non_snake_case, reason = "each element has the name of its type")]
+            fn encode_key(&self, encoder: &mut KeyEncoder) {
+                let ($first, $($rest),*) = self;
+                $first.encode_key(encoder);
+                $($rest.encode_key(encoder);)*
+            }
+        }
+        tuples!($($rest)*);
+    };
+}
+
+tuples!(A B C D E F G H I J K L);
