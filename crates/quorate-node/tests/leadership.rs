@@ -204,6 +204,36 @@ fn a_leader_does_not_count_on_the_space_of_a_voter_whose_log_hangs() {
     assert!(matches!(refused, Err(GroupError::NoSpace { .. })), "{refused:?}");
 }
 
+/// Nothing is committed after the second fault, so the hanging voter lacks no committed entry.
+#[test]
+fn a_leader_does_not_count_on_a_voter_whose_log_hangs_after_another_is_full() {
+    let world = World::new(1);
+    let nodes = fleet(&world, [1, 2, 3]);
+    let (process, first) = &nodes[0];
+    let created = world.block_in(process, async {
+        first.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        replica(first, 1, |status| status.leader == Some(1)).await;
+    });
+    created.unwrap();
+
+    let last_of_large_writes = || {
+        let written = world.block_in(process, async {
+            for _ in 0..14 {
+                drop(first.with_timeout(TIMEOUT).group(1).propose("x".repeat(100_000)).await);
+                World::pass(TIMEOUT).await;
+            }
+            first.with_timeout(TIMEOUT).group(1).propose("x".repeat(100_000)).await
+        });
+        written.unwrap()
+    };
+    world.machine(address(3)).disk("/").set_capacity(Some(0));
+    assert!(last_of_large_writes().is_ok());
+
+    world.machine(address(2)).set_sync_time("/", Duration::MAX);
+    let refused = last_of_large_writes();
+    assert!(matches!(refused, Err(GroupError::NoSpace { .. })), "{refused:?}");
+}
+
 #[test]
 fn a_leader_counts_on_the_space_of_an_idle_voter_whose_snapshots_hang() {
     let world = World::new(1);

@@ -132,11 +132,11 @@ impl<'a> GroupSpace<'a> {
             return Some(false);
         }
 
-        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries. Entries
-        // in flight prove nothing: after an idle time, each voter lacks the first of them, and has gained none for long.
+        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries.
+        let is_overdue = |since| !is_recent(self.core, context.now, Some(since));
         let stands_still = context.links.health(voter.node).hangs
-            && progress.matched() < self.core.committed()
-            && !is_recent(self.core, context.now, Some(progress.gained_at()));
+            && progress.matched() < self.core.log().last()
+            && self.leading.owes_since(voter).is_some_and(is_overdue);
         (!stands_still).then_some(true)
     }
 
