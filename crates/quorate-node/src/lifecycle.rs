@@ -31,9 +31,10 @@ impl Lifecycle {
         });
     }
 
-    /// Lets the stop that follows sync the states on disk. Any other stop does not wait for a disk that may have failed.
-    pub(crate) fn announce_graceful_stop(&self) {
+    /// Stops the node, and lets it sync its states on disk. Any other stop does not wait for a disk that may have failed.
+    pub(crate) fn stop_gracefully(&self) {
         self.is_graceful.store(true, Ordering::Relaxed);
+        self.stop(StopReason::Shutdown);
     }
 
     pub(crate) fn is_graceful_stop(&self) -> bool {

@@ -910,9 +910,9 @@ impl<S: StateMachine> Node<S> {
     ///
     /// A state on disk is synced, so the next start does not apply its commands again.
     pub async fn shutdown(&self) {
-        self.inner.local.lifecycle().announce_graceful_stop();
         self.inner.prepare_stop().await;
-        self.abort().await;
+        self.inner.local.lifecycle().stop_gracefully();
+        self.wait_down().await;
     }
 
     /// The first step of [`shutdown`](Self::shutdown): transfers leadership, and declines it from now on. The node still serves, so call

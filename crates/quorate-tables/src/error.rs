@@ -30,8 +30,9 @@ pub enum Rejection {
 
 /// The error of a read or a write. Pass it on with `?`.
 ///
-/// A transaction remembers its first error. So ignoring one has no effect, and cannot make the members differ. A query
-/// that ignores an error of the disk fails too.
+/// A transaction remembers its first error. So ignoring one has no effect, and cannot make the members differ. The `read`
+/// of a node or a group, a service's query, and [`StateView::query`](quorate_node::disk::StateView::query) also fail if they ignore an error
+/// of the disk.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct Error(Cause);

@@ -42,7 +42,8 @@ pub(crate) const NAME_BYTES_MAX: usize = TABLE_NAME_BYTES_MAX + 1 + KEY_BYTES_MA
 /// # Other types
 ///
 /// A type whose order is unknown does not compile as a key: a float, a `Decimal`, a path, or a date of another crate. Use an integer or a
-/// string in its place, and `rev` in place of `Reverse`. If you need no ranges, wrap it in [`Unordered`].
+/// string in its place, and `rev` in place of `Reverse`. Without ranges, a path, a `Decimal` or a tagged enum can stay, in
+/// [`Unordered`].
 ///
 /// ```compile_fail,E0277
 /// # use serde::{Deserialize, Serialize};
@@ -77,7 +78,7 @@ pub(crate) const NAME_BYTES_MAX: usize = TABLE_NAME_BYTES_MAX + 1 + KEY_BYTES_MA
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is no key, because its order in a table is unknown",
     note = "add `#[derive(quorate_tables::Key)]` to a type of your own",
-    note = "replace any other type by an integer or a string, or wrap it in `Unordered` if you need no ranges"
+    note = "replace any other type by an integer or a string; if a table has rows with this key, wrap it in `Unordered`"
 )]
 pub trait Key: Value + PartialEq {
     #[doc(hidden)]

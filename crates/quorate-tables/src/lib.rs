@@ -72,6 +72,6 @@ pub use quorate_tables_derive::Key;
 pub use row::Value;
 pub use snapshot::Loader;
 pub use state::Tables;
-pub use table::{AnyTable, HasTables, Table, UnlistedTable};
+pub use table::{AnyTable, HasTables, Table, UnlistedTable, tables};
 pub use transaction::{TRANSACTION_BYTES_MAX, Transaction};
 pub use view::{Rows, View};

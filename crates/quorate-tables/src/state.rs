@@ -58,7 +58,8 @@ impl<M: TableMachine> Tables<M> {
     }
 
     /// The tables as they are now, within a read of a node or a group. For a view that outlasts the read, pass
-    /// [`Disk::take_view`](quorate_node::Disk::take_view) to that read.
+    /// [`Disk::take_view`](quorate_node::Disk::take_view) to that read, and use its result through
+    /// [`StateView::query`](quorate_node::disk::StateView::query).
     pub fn view(&self) -> View {
         View {
             stored: self.database.view(self.slot),

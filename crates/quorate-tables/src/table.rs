@@ -36,18 +36,7 @@ pub(crate) const TABLE_NAME_BYTES_MAX: usize = 64;
 /// ```
 ///
 /// A table may leave the block once it has no rows.
-#[macro_export]
-macro_rules! tables {
-    (for $machine:ty; $($(#[$($attribute:tt)*])* $visibility:vis const $name:ident: $type:ty = $table:expr;)*) => {
-        $($(#[$($attribute)*])* $visibility const $name: $type = $crate::UnlistedTable::listed($table);)*
-
-        impl $crate::HasTables for $machine {
-            // Each element repeats the attributes of its constant, for the sake of `cfg`.
-            #[allow(unused_doc_comments)]
-            const TABLES: &'static [&'static dyn $crate::AnyTable] = &[$($(#[$($attribute)*])* &$name),*];
-        }
-    };
-}
+pub use quorate_tables_derive::tables;
 
 /// A map from [keys](Key) to [values](Value), sorted by key. Declare it in [`tables!`](crate::tables).
 pub struct Table<K, V> {
@@ -116,8 +105,8 @@ impl<K, V> UnlistedTable<K, V> {
         self
     }
 
-    /// Only for `tables!`.
-    #[doc(hidden)]
+    /// Completes the table, as `tables!` does. Call this only for a table with generic types, which that macro does not take, and add the
+    /// table to [`HasTables::TABLES`] yourself. The use of a table that is missing there stops the node.
     pub const fn listed(self) -> Table<K, V> {
         self.0
     }

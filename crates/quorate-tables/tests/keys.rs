@@ -171,7 +171,7 @@ fn an_unordered_key_that_would_lose_a_part_is_rejected() {
         let error = OneTable::<K, ()>::fill(tempdir().unwrap().path(), [(key, ())]).unwrap_err();
         assert!(error.to_string().contains("`rows` cannot be stored"), "{error}");
     }
-    #[derive(PartialEq, Eq, Serialize, Deserialize)]
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
     struct Partial {
         stored: u8,
         #[serde(skip)]

@@ -13,6 +13,7 @@ tables! {
     const NOTES: Table<u64, String> = Table::new("notes");
     /// Neither this constant nor its place in the list exists.
     #[cfg(false)]
+    #[doc(alias = "gone")]
     const ABSENT: Table<u64, String> = Table::new("notes");
 }
 

@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_host::Host;
+use quorate_node::Disk;
+use quorate_node::disk::StateView;
 use quorate_node::fleet::{Fleet, GroupError, GroupId, Placement};
-use quorate_node::{Disk, Failed};
 use quorate_service::{ApiError, GroupReader};
 use quorate_tables::{Error, Tables, View};
 
@@ -134,7 +135,7 @@ impl Store {
     ) -> Result<T, GroupError> {
         let view = self.fleet.group(group).read(Disk::take_view).await?;
         // As `spawn_blocking`, but it also works in a test cluster.
-        let result = Host::default().blocking(move || Ok::<_, Failed>(read(&*view?)?)).await;
+        let result = Host::default().blocking(move || StateView::query(&view?, |view| Ok(read(view)?))).await;
         let result = result.unwrap_or_else(|panic| Err(panic.into()));
         result.map_err(|error| GroupError::Failed { group, cause: error.to_string() })
     }

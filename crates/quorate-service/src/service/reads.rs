@@ -135,7 +135,7 @@ where
             let (view, index) = state.read_on_thread(read.is_stale, permits.clone(), Disk::take_view).await?;
             let view = view.map_err(unreadable_state)?;
             let answered =
-                on_thread(permits, move || StateView::guarded(&view, |view| answer(view, query))).await?;
+                on_thread(permits, move || StateView::query(&view, |view| answer(view, query))).await?;
             StateAnswer::of(&answered.map_err(unreadable_state)?, index)
         })
     })

@@ -14,14 +14,14 @@ use uuid::Uuid;
 use super::{Key, KeyEncoder};
 use crate::Value;
 
-/// Makes a key of any serde type, or a part of one, but without an order. It opens all tables of release 0.1.5.
+/// Makes a key, or a part of one, of a serde type with `Ord` whose stored order is unknown. It opens all tables of release 0.1.5.
 ///
 /// Such a table has [`get`](crate::View::get) and [`all`](crate::View::all), and [prefixes](crate::View::with_prefix) that end before
 /// this part. Ranges do not compile, because this type lacks `Ord`.
 ///
 /// Two keys name the same row if they serialize alike in a format that is not human-readable. A `SocketAddr` lacks its scope there, and a
-/// `Decimal` keeps its trailing zeros. A key with a float, a map, a skipped field or a `Display` form is
-/// [rejected](crate::Rejection::Unstorable).
+/// `Decimal` keeps its trailing zeros. A key with a float, a map or a skipped field is [rejected](crate::Rejection::Unstorable), and so is
+/// one that is formatted as text, such as a date of chrono.
 ///
 /// ```
 /// # use {quorate_tables::{Error, Table, Unordered, View, tables}, std::path::PathBuf};
@@ -43,11 +43,19 @@ use crate::Value;
 ///     let _ = view.range(files, Unordered(first)..);
 /// }
 /// ```
+///
+/// ```compile_fail,E0277
+/// # use {quorate_tables::{Table, Unordered, View}, std::collections::HashSet};
+/// fn all_teams(view: &View, teams: Table<Unordered<HashSet<u64>>, String>) {
+///     let _ = view.all(teams);
+/// }
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Unordered<K>(pub K);
 
-impl<K: Value + Eq> Key for Unordered<K> {
+// `Ord` keeps out hash tables, whose equal values serialize in different orders.
+impl<K: Value + Ord> Key for Unordered<K> {
     fn encode_key(&self, encoder: &mut KeyEncoder) {
         encoder.serialized(&self.0);
     }

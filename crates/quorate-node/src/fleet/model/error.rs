@@ -61,7 +61,7 @@ pub enum GroupError {
     #[error("applied, but the response cannot be read: {cause}")]
     NoResponse { cause: String },
     /// The replica on this node has stopped, or cannot serve the call, for example because it is still empty.
-    #[error("the replica of group {group} on this node has stopped: {cause}; ask another node")]
+    #[error("the replica of group {group} on this node cannot serve: {cause}; ask another node")]
     Failed { group: GroupId, cause: String },
     /// The main group, which lists all others, could not be read or changed.
     #[error("the catalog of the groups is not available: {0}")]

@@ -358,11 +358,11 @@ pub struct Disk<S>(Arc<(S, Option<Arc<DataGuard>>)>);
 /// One state on disk, which later commands neither change nor wait for. It dereferences to [`DiskStateMachine::View`].
 ///
 /// ```
-/// # use quorate_node::{Disk, DiskStateMachine, Failed, Node};
+/// # use quorate_node::{Disk, DiskStateMachine, Failed, Node, disk::StateView};
 /// # async fn slow<S: DiskStateMachine>(node: Node<Disk<S>>, count: fn(&S::View) -> u64) -> Result<u64, Failed> {
 /// let (view, index) = node.read_at(Disk::take_view).await?;
 /// let view = view?;
-/// let count = tokio::task::spawn_blocking(move || count(&view)).await?;
+/// let count = tokio::task::spawn_blocking(move || StateView::query(&view, |view| Ok(count(view)))).await??;
 /// # Ok(count)
 /// # }
 /// ```
@@ -373,9 +373,12 @@ pub struct StateView<S: DiskStateMachine> {
 }
 
 impl<S: DiskStateMachine> StateView<S> {
-    /// Runs a query as [`DiskStateMachine::guard_read`] does.
-    #[doc(hidden)]
-    pub fn guarded<T>(this: &Self, read: impl FnOnce(&S::View) -> Result<T, Failed>) -> Result<T, Failed> {
+    /// Runs a query on this view.
+    ///
+    /// # Errors
+    ///
+    /// That of `read`. With tables, also an error of the disk that `read` has ignored: its answer would lack rows.
+    pub fn query<T>(this: &Self, read: impl FnOnce(&S::View) -> Result<T, Failed>) -> Result<T, Failed> {
         S::guard_read(&this.state, || read(&this.view))?
     }
 }
