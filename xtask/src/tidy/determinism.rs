@@ -149,6 +149,8 @@ const ON_HOST: Ban = Ban {
         // Only compares the numbers of errors.
         ("crates/quorate-tables/src/database/buffer.rs", &["rustix::io::Errno"]),
         ("crates/quorate-tables/src/engine.rs", &["rustix::io::Errno"]),
+        // Only lets addresses and dates be keys.
+        ("crates/quorate-tables/src/key/known.rs", &["std::net", "std::time::SystemTime"]),
     ],
 };
 
@@ -168,6 +170,8 @@ const WALL_CLOCK: Ban = Ban {
     paths: &[(&["std::time::SystemTime", "std::time::UNIX_EPOCH", "chrono"], "use a monotonic clock")],
     // These display the time, create unique names, or handle the times of files, certificates and clusters.
     exceptions: &[
+        // Only lets dates be keys.
+        ("crates/quorate-tables/src/key/known.rs", ALL),
         ("crates/quorate/src/metrics/instant.rs", ALL),
         ("crates/quorate-host/src/lib.rs", ALL),
         ("crates/quorate-host/src/system.rs", ALL),
