@@ -92,7 +92,7 @@ impl<K: Key, V: Value> Table<K, V> {
 
 impl<K, V> UnlistedTable<K, V> {
     /// Lets this program drop fields of stored rows on purpose. The paths are those of its refusal, such as `&["value.labels"]`. In a
-    /// path, `[]` stands for each element of a list and each value of a map.
+    /// path, `[]` matches any element of a list, and any value of a map.
     ///
     /// A row keeps such a field until it is put again, or copied to another member. So keep the path listed, and never give its name to a
     /// new field.
