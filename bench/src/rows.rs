@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_node::StateMachine;
-use quorate_tables::{Error, Rejection, Table, TableMachine, Transaction, tables};
+use quorate_tables::{Abort, Rejection, Table, TableMachine, Transaction, tables};
 use serde::{Deserialize, Serialize};
 
 tables! {
@@ -28,9 +28,9 @@ impl TableMachine for OnTables {
     type Response = Response;
     type Event = ();
 
-    fn apply(tx: &mut Transaction<Self>, put: Put) -> Result<Response, Error> {
+    fn apply(tx: &mut Transaction<Self>, put: Put) -> Result<(), Abort<Rejection>> {
         tx.put(ROWS, put.key, put.value)?;
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn rejected(cause: Rejection) -> Response {

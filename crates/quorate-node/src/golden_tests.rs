@@ -28,6 +28,7 @@ use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{
     ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, SessionReply, decode, encode,
 };
+use crate::state::application::migration::MigrationStep;
 use crate::state::application::serde_snapshot::in_memory;
 use crate::state::application::state_machine::Snapshot;
 use crate::state::records::header::{FrozenState, read_header};
@@ -404,6 +405,20 @@ fn requests_of_cluster_version_6_are_written_and_read_as_their_golden_files() {
     }
     for (name, reply) in replies {
         assert_eq!(decode(&written[name]), Ok(reply));
+    }
+}
+
+#[test]
+fn a_mark_and_the_step_of_a_migration_keep_their_bytes() {
+    let step = MigrationStep { rows: 300, frees_space: true };
+    let commands: [(_, &[u8]); 2] = [
+        (LogCommand::new(Bytes::from_static(&[9])), &[67, 0, 0, 5, 1, 9]),
+        (LogCommand::migrate(step), &[77, 0, 0, 5, 3, 172, 2, 1]),
+    ];
+    for (mut command, bytes) in commands {
+        command.mark(5);
+        assert_eq!(encode(&command).unwrap(), bytes);
+        assert_eq!(decode(bytes), Ok(command));
     }
 }
 

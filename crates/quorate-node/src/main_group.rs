@@ -51,6 +51,7 @@ use crate::members::MembershipChanger;
 use crate::members::version::VersionRaiser;
 use crate::network::certificates::Certificates;
 use crate::proposals::Proposals;
+use crate::proposals::migrations::Migrator;
 use crate::proposals::timers::Timers;
 use crate::reads::Reads;
 use crate::reads::queries::ApplicationQueries;
@@ -97,6 +98,7 @@ pub(crate) struct MainGroup {
     pub(crate) time: Arc<ClusterTime>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) timers: Timers,
+    pub(crate) migrator: Migrator,
     pub(crate) members: Arc<MembershipChanger>,
     pub(crate) version: VersionRaiser,
     pub(crate) joining: Arc<Joining>,
@@ -263,6 +265,7 @@ impl MainGroup {
         let version =
             VersionRaiser::new(local.clone(), peers.clone(), members.clone(), options.holds_cluster_version);
         let timers = Timers::new(local.clone(), leadership.clone(), time.clone(), proposals.clone());
+        let migrator = Migrator::new(local.clone(), leadership.clone(), proposals.clone());
 
         Arc::new(Self {
             local,
@@ -278,6 +281,7 @@ impl MainGroup {
             time,
             proposals,
             timers,
+            migrator,
             members,
             version,
             joining,
@@ -379,6 +383,9 @@ impl MainGroup {
         }
         if self.local.state().backing.is_on_disk() {
             self.spawn(|group| async move { group.state_repair.keep_state_intact().await });
+            if self.local.state().application.schema_version() > Some(0) {
+                self.spawn(|group| async move { group.migrator.keep_migrating().await });
+            }
         }
     }
 

@@ -302,7 +302,7 @@ impl<S: StateMachine> Node<S> {
     /// does not have them all, the subscription fails. Then begin again with [`read_at`](Self::read_at).
     pub fn subscribe<E: Clone + 'static>(&self, feed: fn(&S) -> &Feed<E>, after: u64) -> Subscription<E> {
         let (state, local) = (self.state.clone(), &self.inner.local);
-        let batches = Box::new(move |after, last| feed(&state.read()).batch(after, last));
+        let batches = Box::new(move |after, last| Ok(Some(feed(&state.read()).offer(after, last))));
         Subscription::new(batches, local.state().clone(), local.lifecycle().clone(), after)
     }
 

@@ -15,6 +15,7 @@ mod forward;
 mod gather;
 mod group_stamps;
 mod keyed;
+pub(crate) mod migrations;
 pub(crate) mod timers;
 
 use std::slice;

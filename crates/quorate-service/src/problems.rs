@@ -249,7 +249,7 @@ impl<'a> Reports<'a> {
     fn is_planned(&self, alarm: &Alarm, nodes: &BTreeSet<NodeId>) -> bool {
         let is_new = |id: &NodeId| self.nodes.iter().any(|node| node.id == *id && node.applied.is_none());
         match alarm.kind {
-            AlarmKind::MembershipChange | AlarmKind::MixedVersions => true,
+            AlarmKind::MembershipChange | AlarmKind::MixedVersions | AlarmKind::Migration => true,
             AlarmKind::NoLeader => self.has_leader() && nodes.iter().all(is_new),
             _ => false,
         }

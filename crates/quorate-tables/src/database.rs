@@ -47,11 +47,16 @@ const FULL_BYTES_MAX: usize = 4 * WAITING_BYTES_MAX;
 /// Names that only the folders of other engines have: fjall's, and that of the key-value server.
 const FOREIGN_FILES: [&str; 2] = ["version", "blobs"];
 
-/// The two sets of rows in a slot. The numbers are stored.
+/// The sets of rows in a slot. The numbers are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Section {
     Data = 0,
     RaftMetadata = 1,
+    /// The entries of indexes.
+    Indexes = 2,
+    Events = 3,
+    /// What is in force for the indexes and the events.
+    Schema = 4,
 }
 
 /// The open files. They close with the last clone or view.
@@ -90,7 +95,11 @@ impl Database {
         Ok(self.0.lock().slots.keys().copied().collect())
     }
 
-    /// Size of the names and values in [`Section::Data`], in bytes.
+    pub(crate) fn contains(&self, slot: Slot) -> bool {
+        self.0.lock().slots.contains_key(&slot)
+    }
+
+    /// Size of the names and values in [`Section::Data`] and [`Section::Indexes`], in bytes.
     pub(crate) fn bytes(&self, slot: Slot) -> io::Result<u64> {
         Ok(self.0.lock().slots.get(&slot).map_or(0, |buffer| buffer.record.sizes.data))
     }

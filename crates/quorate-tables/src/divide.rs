@@ -7,8 +7,11 @@ use quorate_node::Failed;
 use quorate_node::fleet::{GroupId, Placement, StreamedImport};
 
 use crate::error::wrong_program;
+use crate::events::{EventLog, EventRow};
 use crate::row::AnyRow;
+use crate::snapshot::SnapshotSink;
 use crate::table::Schema;
+use crate::upkeep::in_force::InForce;
 use crate::{Key, Loader, Table, TableMachine, Tables, snapshot};
 
 /// The table and the key of a row, for [`Tables::divide`].
@@ -39,11 +42,15 @@ impl<M: TableMachine> Tables<M> {
         move |import| {
             let mut backup = import.snapshot();
             Ok(import.add_groups(&placement, |append| {
-                let mut snapshots = GroupSnapshots { append, begun: BTreeSet::new() };
-                let mut add = |row: &dyn AnyRow| snapshots.add(group_of(&RowKey(row)), row);
+                let mut snapshots = GroupSnapshots {
+                    append,
+                    group_of: &group_of,
+                    in_force: InForce::default(),
+                    begun: BTreeSet::new(),
+                };
                 snapshot::read::<M>(
                     &mut backup,
-                    &mut Loader { schema: Schema::new(M::TABLES)?, add: &mut add },
+                    &mut Loader { schema: Schema::of::<M>()?, sink: &mut snapshots },
                 )?;
                 if io::copy(&mut backup, &mut io::sink())? > 0 {
                     return Err("`TableMachine::convert` must read the whole snapshot".into());
@@ -56,12 +63,19 @@ impl<M: TableMachine> Tables<M> {
 
 struct GroupSnapshots<'a> {
     append: &'a mut dyn FnMut(GroupId, &[u8]) -> io::Result<()>,
+    group_of: &'a dyn Fn(&RowKey<'_>) -> Option<GroupId>,
+    in_force: InForce,
     begun: BTreeSet<GroupId>,
 }
 
-impl GroupSnapshots<'_> {
-    fn add(&mut self, group: Option<GroupId>, row: &dyn AnyRow) -> io::Result<()> {
-        let Some(group) = group else {
+impl SnapshotSink for GroupSnapshots<'_> {
+    fn set_in_force(&mut self, in_force: InForce) -> io::Result<()> {
+        self.in_force = in_force.for_part();
+        Ok(())
+    }
+
+    fn add_row(&mut self, row: &dyn AnyRow) -> io::Result<()> {
+        let Some(group) = (self.group_of)(&RowKey(row)) else {
             return Err(wrong_program(format!(
                 "a row of the table `{}` has no group; name one in the function for `Tables::divide`",
                 row.table()
@@ -70,13 +84,27 @@ impl GroupSnapshots<'_> {
 
         let mut bytes = Vec::new();
         if self.begun.insert(group) {
-            bytes.extend(snapshot::HEADER);
+            snapshot::write_header(&mut bytes, &self.in_force)?;
         }
         let encoded = row.encode()?;
         snapshot::write_row(&mut bytes, &encoded.name, &encoded.content.bytes)?;
         (self.append)(group, &bytes)
     }
 
+    /// Leaves them out, because they belong to the log indexes of the old group.
+    fn add_events(
+        &mut self,
+        _: EventLog,
+        rows: &mut dyn Iterator<Item = io::Result<EventRow>>,
+    ) -> io::Result<()> {
+        for row in rows {
+            row?;
+        }
+        Ok(())
+    }
+}
+
+impl GroupSnapshots<'_> {
     fn finish(self) -> io::Result<()> {
         for group in self.begun {
             (self.append)(group, snapshot::END)?;

@@ -7,14 +7,15 @@ use serde::{Deserialize, Serialize};
 
 /// Why a command has changed nothing. All members come to the same result, and pass it to [`rejected`](crate::TableMachine::rejected).
 //
-// Applications put these texts into their responses, which members of different versions compare. So the texts must not change.
+// Applications put these texts into their responses, which members of different versions compare. So the texts must not change. Nor must the
+// order of the variants, by which a failed migration stores its cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejection {
     /// A key exceeds [`KEY_BYTES_MAX`](crate::KEY_BYTES_MAX).
     #[error("a key of the table `{table}` has more than 48 KiB; shorten it")]
     KeyTooLong {
-        /// The name of the table.
+        /// The name of the table or the index.
         table: String,
     },
     /// The changes exceed [`TRANSACTION_BYTES_MAX`](crate::TRANSACTION_BYTES_MAX).
@@ -26,6 +27,21 @@ pub enum Rejection {
         /// The name of the table.
         table: String,
     },
+    /// Two rows would have the same key in a [`Unique`](crate::Unique) index.
+    #[error("two rows have the same key in the index `{index}`")]
+    Duplicate {
+        /// The name of the index.
+        index: String,
+    },
+    /// An index was read that is [new](crate::UnlistedIndex::since) and not filled yet, or [removed](crate::UnlistedIndex::until).
+    #[error("the index `{index}` is not ready; `status` shows its progress")]
+    IndexNotReady {
+        /// The name of the index.
+        index: String,
+    },
+    /// An event does not decode to what was emitted. Each member logs the cause.
+    #[error("an event cannot be stored; the log of each member has the cause")]
+    UnstorableEvent,
 }
 
 /// The error of a read or a write. Pass it on with `?`.
@@ -39,8 +55,12 @@ pub struct Error(Cause);
 
 #[derive(Debug, Clone, thiserror::Error)]
 enum Cause {
-    #[error(transparent)]
-    Rejected(Rejection),
+    #[error("{cause}")]
+    Rejected {
+        cause: Rejection,
+        /// The name of the row that has the key of a duplicate already.
+        other_row: Option<Vec<u8>>,
+    },
     /// The disk or the program of this member is at fault.
     #[error(transparent)]
     Local(Arc<io::Error>),
@@ -49,7 +69,14 @@ enum Cause {
 // There is no `From<io::Error>`: with it, a `?` in the application's `apply` could stop all members.
 impl Error {
     pub(crate) fn rejected(cause: Rejection) -> Self {
-        Self(Cause::Rejected(cause))
+        Self(Cause::Rejected { cause, other_row: None })
+    }
+
+    pub(crate) fn duplicate(index: &str, other_row: Vec<u8>) -> Self {
+        Self(Cause::Rejected {
+            cause: Rejection::Duplicate { index: index.to_owned() },
+            other_row: Some(other_row),
+        })
     }
 
     pub(crate) fn local(error: io::Error) -> Self {
@@ -61,13 +88,25 @@ impl Error {
         Self::rejected(Rejection::Unstorable { table: table.to_owned() })
     }
 
+    pub(crate) fn unstorable_event(cause: impl ToString) -> Self {
+        tracing::warn!(cause = cause.to_string(), "an event cannot be stored");
+        Self::rejected(Rejection::UnstorableEvent)
+    }
+
+    pub(crate) fn other_row(&self) -> Option<&[u8]> {
+        match &self.0 {
+            Cause::Rejected { other_row, .. } => other_row.as_deref(),
+            Cause::Local(_) => None,
+        }
+    }
+
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.0, Cause::Local(_))
     }
 
     pub(crate) fn into_rejection(self) -> io::Result<Rejection> {
         match self.0 {
-            Cause::Rejected(cause) => Ok(cause),
+            Cause::Rejected { cause, .. } => Ok(cause),
             Cause::Local(_) => Err(self.into()),
         }
     }
@@ -77,7 +116,7 @@ impl Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         match error.0 {
-            Cause::Rejected(cause) => Self::new(io::ErrorKind::InvalidInput, cause),
+            Cause::Rejected { cause, .. } => Self::new(io::ErrorKind::InvalidInput, cause),
             Cause::Local(error) => match error.raw_os_error() {
                 Some(code) => Self::from_raw_os_error(code),
                 None => Self::new(error.kind(), error),

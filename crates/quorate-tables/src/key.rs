@@ -93,11 +93,14 @@ pub trait Key: Value + PartialEq {
 pub trait HasPrefix<P> {}
 
 impl<A, B> HasPrefix<(A,)> for (A, B) {}
+impl<A, B> HasPrefix<(A, B)> for (A, B) {}
 impl<A, B, C> HasPrefix<(A,)> for (A, B, C) {}
 impl<A, B, C> HasPrefix<(A, B)> for (A, B, C) {}
+impl<A, B, C> HasPrefix<(A, B, C)> for (A, B, C) {}
 impl<A, B, C, D> HasPrefix<(A,)> for (A, B, C, D) {}
 impl<A, B, C, D> HasPrefix<(A, B)> for (A, B, C, D) {}
 impl<A, B, C, D> HasPrefix<(A, B, C)> for (A, B, C, D) {}
+impl<A, B, C, D> HasPrefix<(A, B, C, D)> for (A, B, C, D) {}
 
 /// A key or a prefix, after the name of its table.
 pub(crate) struct EncodedKey {
@@ -123,6 +126,11 @@ impl EncodedKey {
         Ok(Self { key_bytes: encoder.bytes.len() - start, encoder })
     }
 
+    /// Without the shape.
+    pub(crate) fn into_prefix(self) -> Vec<u8> {
+        self.encoder.bytes
+    }
+
     /// `None` if the key is too long for a row.
     pub(crate) fn into_name(self) -> Option<Vec<u8>> {
         let KeyEncoder { mut bytes, shape, .. } = self.encoder;
@@ -138,7 +146,7 @@ impl NameRange {
 
     /// The bounds may be keys or prefixes.
     pub(crate) fn of_keys<K: Key>(table: &str, keys: &impl RangeBounds<K>) -> Result<Self, Error> {
-        let encode = |key| EncodedKey::of(table, key).map(|key| key.encoder.bytes);
+        let encode = |key| EncodedKey::of(table, key).map(EncodedKey::into_prefix);
         let start = match keys.start_bound() {
             Bound::Included(key) => encode(key)?,
             Bound::Excluded(key) => after(encode(key)?),
@@ -172,6 +180,16 @@ fn check_whole<K: Key>(key: &K) -> Result<(), Failed> {
 /// The table in the name of a row.
 pub(crate) fn table_of(name: &[u8]) -> &[u8] {
     name.split(|byte| *byte == 0).next().unwrap_or(name)
+}
+
+/// The *position* of a row in its table, or of an entry in its index: its name after the zero.
+pub(crate) fn position_of(name: &[u8]) -> &[u8] {
+    name.splitn(2, |byte| *byte == 0).nth(1).unwrap_or_default()
+}
+
+/// The name of the row at a position.
+pub(crate) fn row_at(table: &str, position: &[u8]) -> Vec<u8> {
+    [table.as_bytes(), &[0], position].concat()
 }
 
 pub(crate) fn table_prefix(table: &str) -> Vec<u8> {

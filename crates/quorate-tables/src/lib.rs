@@ -5,7 +5,7 @@
 //!
 //! ```
 //! use quorate_node::Node;
-//! use quorate_tables::{Error, Rejection, Table, TableMachine, Tables, Transaction, tables};
+//! use quorate_tables::{Abort, Rejection, Table, TableMachine, Tables, Transaction, tables};
 //!
 //! tables! {
 //!     for Visits;
@@ -19,10 +19,10 @@
 //!     type Response = Result<u64, Rejection>;
 //!     type Event = ();
 //!
-//!     fn apply(tx: &mut Transaction<Self>, page: String) -> Result<Self::Response, Error> {
+//!     fn apply(tx: &mut Transaction<Self>, page: String) -> Result<u64, Abort<Rejection>> {
 //!         let count = tx.get(VISITS, &page)?.unwrap_or(0) + 1;
 //!         tx.put(VISITS, page, count)?;
-//!         Ok(Ok(count))
+//!         Ok(count)
 //!     }
 //!
 //!     fn rejected(cause: Rejection) -> Self::Response {
@@ -46,32 +46,46 @@
 //! # }
 //! ```
 
+// The code that `tables!` generates names this crate.
+#[cfg(test)]
+extern crate self as quorate_tables;
+
 mod database;
 mod divide;
 #[doc(hidden)]
 pub mod engine;
 mod error;
+mod events;
 mod key;
 mod machine;
+mod outcome;
 mod page;
 mod read_errors;
+mod readable;
 mod row;
+mod slot_loader;
 mod snapshot;
 mod state;
 mod table;
 mod transaction;
 mod types;
+mod upkeep;
 mod view;
+mod writer;
 
 pub use divide::RowKey;
 pub use error::{Error, Rejection};
+pub use events::Retention;
 pub use key::{HasPrefix, KEY_BYTES_MAX, Key, KeyEncoder, Unordered};
 pub use machine::TableMachine;
+pub use outcome::{Abort, Outcome};
 pub use page::{Cursor, InvalidCursor, PAGE_BYTES_MAX, Page};
 pub use quorate_tables_derive::Key;
+pub use readable::{Keyed, Readable};
 pub use row::Value;
 pub use snapshot::Loader;
 pub use state::Tables;
 pub use table::{AnyTable, HasTables, Table, UnlistedTable, tables};
 pub use transaction::{TRANSACTION_BYTES_MAX, Transaction};
+pub use upkeep::{Index, Rewrite, Unique, UnlistedIndex, UnlistedRewrite, Upkeep};
 pub use view::{Rows, View};

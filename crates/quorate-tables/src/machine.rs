@@ -6,7 +6,7 @@ use quorate_node::{Failed, Format, Time};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Error, HasTables, Loader, Rejection, Transaction, View};
+use crate::{Abort, Error, HasTables, Loader, Outcome, Rejection, Retention, Transaction, View};
 
 /// A replicated state in [tables](crate::tables). All data is in the tables, so the type itself needs no fields.
 ///
@@ -16,29 +16,45 @@ pub trait TableMachine: HasTables + Sized + 'static {
     /// As [`StateMachine::Command`](quorate_node::StateMachine::Command).
     type Command: Serialize + DeserializeOwned + Send + 'static;
 
-    /// As [`StateMachine::Response`](quorate_node::StateMachine::Response).
-    type Response: Serialize + DeserializeOwned + Send + 'static;
+    /// As [`StateMachine::Response`](quorate_node::StateMachine::Response). Usually a `Result` of a reply and a refusal.
+    type Response: Outcome + Serialize + DeserializeOwned + Send + 'static;
 
     /// What [`Transaction::emit`] adds to the [feed](crate::Tables::feed). Use `()` if there are no events.
-    type Event: Serialize + Send + Sync + 'static;
+    type Event: Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// Applies a command, and returns its response.
+    /// Applies a command. With the response `Result<Reply, Refusal>`, this returns `Result<Reply, Abort<Refusal>>`.
     ///
     /// # Errors
     ///
-    /// Only those of `tx`. To refuse a command, say so in its response.
-    fn apply(tx: &mut Transaction<Self>, command: Self::Command) -> Result<Self::Response, Error>;
+    /// A refusal, or an error of `tx`; `?` returns both. The command then changes nothing, and has no events.
+    ///
+    /// Before cluster version 6, a refusal keeps the changes that came before it, as in 0.1.5.
+    fn apply(
+        tx: &mut Transaction<Self>,
+        command: Self::Command,
+    ) -> Result<<Self::Response as Outcome>::Reply, Abort<<Self::Response as Outcome>::Refusal>>;
 
-    /// The response to a command that has exceeded a limit. Its changes and its events are discarded.
+    /// The response to a command that the tables have rejected, such as a duplicate in a unique index. Its changes and its events are discarded.
     fn rejected(cause: Rejection) -> Self::Response;
 
     /// Whether a command makes the state smaller. Only these are accepted while a disk is full, or a group is over its quota.
     fn frees_space(command: &Self::Command) -> bool;
 
+    /// Which events are kept for subscribers that return later. By default, the newest 16 MiB.
+    const KEEP_EVENTS: Retention = Retention::Bytes(16 * 1024 * 1024);
+
+    /// Raise this in each release that adds or removes an [`Index`](crate::Index) or a [`Rewrite`](crate::Rewrite), and pass the new number to
+    /// its `since` or `until`. That change begins once all members run the release. From then on, the former release cannot return.
+    ///
+    /// It never falls. Members report it in place of [`COMMAND_VERSION`](Self::COMMAND_VERSION). So if you use both, this must be the greater one,
+    /// and a new command version must exceed the schema version of the former release.
+    const SCHEMA_VERSION: u32 = 0;
+
     /// Whether commands get the cluster's [time](Transaction::now), and [timers](Self::next_wake) run.
     const USES_TIME: bool = false;
 
-    /// The time of the earliest timer. The node asks often, so keep timers in a table whose key begins with their time.
+    /// The time of the earliest timer. The node asks often, so keep timers in a table or an index whose key begins with their time. While
+    /// that index is not ready, the timers wait.
     ///
     /// # Errors
     ///
@@ -50,7 +66,7 @@ pub trait TableMachine: HasTables + Sized + 'static {
     /// Handles the timers that are due at [`Transaction::now`], and deletes them. As [`StateMachine::wake`](quorate_node::StateMachine::wake).
     ///
     /// Its changes have no limit, and are held in memory. So take at most a thousand timers or so; the node calls it again for the rest.
-    /// A row that cannot be stored stops each replica, as a panic does, because a timer has no response.
+    /// A row that cannot be stored, also a duplicate, stops each replica, as a panic does, because a timer has no response.
     ///
     /// # Errors
     ///

@@ -46,6 +46,13 @@ pub(crate) trait AnyRow {
 
     fn key(&self) -> &dyn Any;
 
+    fn key_as_json(&self) -> serde_json::Result<String>;
+
+    /// The [`RowContent`].
+    fn content(&self) -> &dyn Any;
+
+    fn content_mut(&mut self) -> &mut dyn Any;
+
     fn encode(&self) -> Result<EncodedRow, Error>;
 
     /// A small row with the same fields and variants, and with placeholders where the types accept them.
@@ -86,6 +93,18 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
 
     fn key(&self) -> &dyn Any {
         &self.content.key
+    }
+
+    fn key_as_json(&self) -> serde_json::Result<String> {
+        serde_json::to_string(&self.content.key)
+    }
+
+    fn content(&self) -> &dyn Any {
+        &self.content
+    }
+
+    fn content_mut(&mut self) -> &mut dyn Any {
+        &mut self.content
     }
 
     fn encode(&self) -> Result<EncodedRow, Error> {

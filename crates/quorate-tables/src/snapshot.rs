@@ -1,20 +1,29 @@
 //! The tables of one group as a stream, for another member or a backup.
 //!
-//! A snapshot is [`HEADER`], the [stored rows](crate::row) in any order, and [`END`]. A row is its name and its content, each after its
-//! size in 4 bytes, little-endian. The node adds the checksum.
+//! A *part* is some bytes after their size in 4 bytes, little-endian. A row is two parts: its name and its content. A list of rows ends with
+//! [`END`]. The node adds the checksum. After [`MAGIC`] comes the format in one byte, and then:
+//!
+//! 1. The list of the [stored rows](crate::row), in any order.
+//! 2. A part with the [upkeep in force](InForce), and that list. If the state is marked, also a part with the index after which its
+//!    [events](crate::events) are complete, little-endian, and the list of those.
+//!
+//! Format 1 is written while it suffices, because 0.1.5 reads only that.
 
 use std::fmt;
 use std::io::{self, BufWriter, Read, Write};
 
 use quorate_node::Failed;
 
+use crate::database::SlotRows;
+use crate::engine::invalid;
 use crate::error::wrong_program;
+use crate::events::{self, EventLog, EventRow};
 use crate::row::{AnyRow, TypedRow};
 use crate::table::Schema;
+use crate::upkeep::in_force::InForce;
 use crate::{Key, Table, TableMachine, Value, View};
 
-/// The last byte is the version of the format.
-pub(crate) const HEADER: &[u8; 16] = b"\xffquorate-tables\x01";
+const MAGIC: &[u8; 15] = b"\xffquorate-tables";
 
 /// An empty name.
 pub(crate) const END: &[u8] = &[0; 4];
@@ -22,7 +31,20 @@ pub(crate) const END: &[u8] = &[0; 4];
 /// Takes the rows of [`TableMachine::convert`], in any order and of any total size.
 pub struct Loader<'a> {
     pub(crate) schema: Schema,
-    pub(crate) add: &'a mut dyn FnMut(&dyn AnyRow) -> io::Result<()>,
+    pub(crate) sink: &'a mut dyn SnapshotSink,
+}
+
+/// Takes the content of a snapshot, in the order of these methods. Each of them may be left out.
+pub(crate) trait SnapshotSink {
+    fn set_in_force(&mut self, in_force: InForce) -> io::Result<()>;
+
+    fn add_row(&mut self, row: &dyn AnyRow) -> io::Result<()>;
+
+    fn add_events(
+        &mut self,
+        log: EventLog,
+        rows: &mut dyn Iterator<Item = io::Result<EventRow>>,
+    ) -> io::Result<()>;
 }
 
 impl Loader<'_> {
@@ -33,7 +55,7 @@ impl Loader<'_> {
     /// If the row cannot be stored.
     pub fn put<K: Key, V: Value>(&mut self, table: Table<K, V>, key: K, value: V) -> io::Result<()> {
         self.schema.check_listed(&table.declaration)?;
-        (self.add)(&TypedRow::new(&table.declaration, key, value))
+        self.sink.add_row(&TypedRow::new(&table.declaration, key, value))
     }
 }
 
@@ -45,68 +67,114 @@ impl fmt::Debug for Loader<'_> {
 
 pub(crate) fn write(view: &View, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::new(out);
-    out.write_all(HEADER)?;
-    for row in view.all_rows() {
-        let row = row?;
-        write_row(&mut out, &row.key, &row.value)?;
+    write_header(&mut out, view.in_force()?)?;
+    write_rows(&mut out, view.all_rows())?;
+    if let Some(log) = EventLog::read(&view.stored)? {
+        write_part(&mut out, &log.complete_after.to_le_bytes())?;
+        write_rows(&mut out, events::rows_after(&view.stored, log.complete_after))?;
     }
-    out.write_all(END)?;
     out.flush()
 }
 
-pub(crate) fn write_row(out: &mut impl Write, name: &[u8], content: &[u8]) -> io::Result<()> {
-    for part in [name, content] {
-        let size = u32::try_from(part.len()).map_err(|_| io::Error::other("a row has more than 4 GiB"))?;
-        out.write_all(&size.to_le_bytes())?;
-        out.write_all(part)?;
+/// Writes all that comes before the rows.
+pub(crate) fn write_header(out: &mut impl Write, in_force: &InForce) -> io::Result<()> {
+    out.write_all(MAGIC)?;
+    if in_force.is_default() {
+        return out.write_all(&[1]);
     }
-    Ok(())
+    out.write_all(&[2])?;
+    write_part(out, &in_force.encode()?)
+}
+
+pub(crate) fn write_row(out: &mut impl Write, name: &[u8], content: &[u8]) -> io::Result<()> {
+    write_part(out, name)?;
+    write_part(out, content)
 }
 
 /// Loads each row, also from the snapshot of a program without tables. Fails if this program would lose a part of a row.
 pub(crate) fn read<M: TableMachine>(input: &mut dyn Read, tables: &mut Loader<'_>) -> Result<(), Failed> {
     let mut header = Vec::new();
-    input.take(HEADER.len() as u64).read_to_end(&mut header)?;
-    if header == HEADER {
-        return Ok(read_rows(input, tables)?);
-    }
-
-    let [magic @ .., _] = HEADER;
-    if let Some([format]) = header.strip_prefix(magic) {
-        let cause = format!(
-            "the snapshot of tables has format {format}; run the version that wrote it, or a newer one"
-        );
-        return Err(wrong_program(cause).into());
-    }
-    M::convert(&mut header.as_slice().chain(input), tables)
-}
-
-fn read_rows(input: &mut dyn Read, tables: &mut Loader<'_>) -> io::Result<()> {
-    let mut name = Vec::new();
-    let mut content = Vec::new();
-    loop {
-        read_part(input, &mut name)?;
-        if name.is_empty() {
-            return Ok(());
+    input.take(MAGIC.len() as u64 + 1).read_to_end(&mut header)?;
+    match header.strip_prefix(MAGIC) {
+        Some([1]) => Ok(load_rows(input, tables)?),
+        Some([2]) => Ok(load_format_2(input, tables)?),
+        Some([format]) => {
+            let cause = format!(
+                "the snapshot of tables has format {format}; run the version that wrote it, or a newer one"
+            );
+            Err(wrong_program(cause).into())
         }
-        read_part(input, &mut content)?;
-        (tables.add)(&*tables.schema.decode(&name, &content)?)?;
+        _ => M::convert(&mut header.as_slice().chain(input), tables),
     }
 }
 
-fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> io::Result<()> {
-    let cut_short = || io::Error::new(io::ErrorKind::InvalidData, "the snapshot of tables is cut short");
+fn write_rows(out: &mut impl Write, rows: SlotRows) -> io::Result<()> {
+    for row in rows {
+        let row = row?;
+        write_row(out, &row.key, &row.value)?;
+    }
+    out.write_all(END)
+}
+
+fn write_part(out: &mut impl Write, part: &[u8]) -> io::Result<()> {
+    let size = u32::try_from(part.len()).map_err(|_| io::Error::other("a row has more than 4 GiB"))?;
+    out.write_all(&size.to_le_bytes())?;
+    out.write_all(part)
+}
+
+fn load_format_2(input: &mut dyn Read, tables: &mut Loader<'_>) -> io::Result<()> {
+    let in_force = InForce::decode(&read_part(input)?, tables.schema)?;
+    let has_events = in_force.is_marked;
+    tables.sink.set_in_force(in_force)?;
+    load_rows(input, tables)?;
+    if !has_events {
+        return Ok(());
+    }
+
+    let damaged = || invalid("the events in the snapshot of tables are damaged");
+    let mut last = read_part(input)?.try_into().map(u64::from_le_bytes).map_err(|_| damaged())?;
+    let log = EventLog::after(last);
+    let mut rows = read_rows(input).map(|stored| {
+        let (name, value) = stored?;
+        let row = EventRow::parse(&name, value)?;
+        if row.index <= last {
+            return Err(damaged());
+        }
+        last = row.index;
+        Ok(row)
+    });
+    tables.sink.add_events(log, &mut rows)
+}
+
+fn load_rows(input: &mut dyn Read, tables: &mut Loader<'_>) -> io::Result<()> {
+    for stored in read_rows(input) {
+        let (name, content) = stored?;
+        tables.sink.add_row(&*tables.schema.decode(&name, &content)?)?;
+    }
+    Ok(())
+}
+
+/// The names and contents of a list of rows.
+fn read_rows(input: &mut dyn Read) -> impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> {
+    std::iter::from_fn(move || match read_part(input) {
+        Ok(name) if name.is_empty() => None,
+        name => Some(name.and_then(|name| Ok((name, read_part(input)?)))),
+    })
+}
+
+fn read_part(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let cut_short = || invalid("the snapshot of tables is cut short");
     let mut size = [0; 4];
     match input.read_exact(&mut size) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(cut_short()),
         read => read?,
     }
 
-    // The buffer grows only with the bytes that arrive, so a wrong size takes no memory.
-    let size = u64::from(u32::from_le_bytes(size));
-    part.clear();
-    if input.take(size).read_to_end(part)? as u64 != size {
+    // Beyond a usual row, the buffer grows only with the bytes that arrive, so a wrong size takes no memory.
+    let size = u32::from_le_bytes(size);
+    let mut part = Vec::with_capacity(size.min(4096) as usize);
+    if input.take(size.into()).read_to_end(&mut part)? != size as usize {
         return Err(cut_short());
     }
-    Ok(())
+    Ok(part)
 }

@@ -1,28 +1,39 @@
 //! Implements the node's traits for a [`TableMachine`]: [`DiskStateMachine`] for one group, and [`StorageEngine`] for a fleet.
 
+#[cfg(test)]
+mod tests;
+
 use std::any::TypeId;
 use std::fmt;
 use std::hash::Hash as _;
 use std::io::{self, Read, Write};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use quorate_codec::Digest;
 use quorate_host::Host;
+use quorate_node::disk::{AppliedEntry, Migration, MigrationStep, RaftMetadataChanges};
 use quorate_node::fleet::{GroupId, Slot, StorageEngine};
 use quorate_node::{Batch, DiskStateMachine, Failed, Feed, Format, NoSpaceYet, Time};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64_with_seed};
 
-use crate::database::{Database, Section, SlotView};
+use crate::database::{Database, Section};
 use crate::error::wrong_program;
+use crate::events::{self, EventLog};
+use crate::key::NameRange;
 use crate::read_errors::{FirstError, ReadFailures};
-use crate::row::AnyRow;
+use crate::slot_loader::SlotLoader;
 use crate::table::Schema;
 use crate::types::RowTypes;
-use crate::{Loader, PAGE_BYTES_MAX, TRANSACTION_BYTES_MAX, TableMachine, Transaction, View, snapshot};
+use crate::upkeep::in_force::{InForce, Phase};
+use crate::upkeep::migration;
+use crate::{Loader, PAGE_BYTES_MAX, Rejection, Retention, TableMachine, Transaction, View, snapshot};
 
-/// Size of the rows of a snapshot that are stored together, in bytes.
-const LOAD_BYTES: usize = 1 << 20;
+type ApplyEntry<'a, M> = &'a mut dyn FnMut(
+    AppliedEntry,
+    Option<<M as TableMachine>::Command>,
+) -> Result<Option<<M as TableMachine>::Response>, Failed>;
 
 /// The tables of a [`TableMachine`] on one member. A node has the type `Node<Disk<Tables<M>>>`, and a fleet `Fleet<Disk<Tables<M>>>`.
 pub struct Tables<M: TableMachine> {
@@ -32,6 +43,8 @@ pub struct Tables<M: TableMachine> {
     slot: Slot,
     group: GroupId,
     feed: Feed<M::Event>,
+    /// False while this state is known to have applied no command.
+    has_history: AtomicBool,
     failures: ReadFailures,
 }
 
@@ -41,36 +54,34 @@ impl<M: TableMachine> Tables<M> {
     ///
     /// # Errors
     ///
-    /// If this program would lose a field, a table or the meaning of a key, with its name. Also errors of the disk.
+    /// If this program would lose a field, a table, an index or the meaning of a key, with its name. Also errors of the disk.
     pub fn open(folder: &Path) -> Result<Self, Failed> {
-        let schema = Schema::new(M::TABLES)?;
+        const {
+            assert!(
+                M::SCHEMA_VERSION == 0 || M::SCHEMA_VERSION > M::COMMAND_VERSION,
+                "`TableMachine::SCHEMA_VERSION` must be greater than `COMMAND_VERSION`"
+            );
+            assert!(
+                M::USES_TIME || !Self::EVENTS_NEED_TIME,
+                "`Retention::Time` needs `TableMachine::USES_TIME`"
+            );
+        }
+        let schema = Schema::of::<M>()?;
         let database = Database::open(folder)?;
+        check_upkeep(&database, schema)?;
         let types = Arc::new(RowTypes::open(folder, &database, schema, program_id::<M>())?);
-        Ok(Self {
-            database,
-            types,
-            schema,
-            slot: 0,
-            group: 0,
-            feed: Feed::default(),
-            failures: ReadFailures::default(),
-        })
+        Ok(Self::in_slot(database, types, schema, 0, 0))
     }
 
     /// The tables as they are now, within a read of a node or a group. For a view that outlasts the read, pass
     /// [`Disk::take_view`](quorate_node::Disk::take_view) to that read, and use its result through
     /// [`StateView::query`](quorate_node::disk::StateView::query).
     pub fn view(&self) -> View {
-        View {
-            stored: self.database.view(self.slot),
-            schema: self.schema,
-            group: self.group,
-            page_bytes_max: PAGE_BYTES_MAX,
-            first_error: FirstError::new(self.failures.clone()),
-        }
+        self.view_of(self.slot)
     }
 
-    /// The events of [`Transaction::emit`], for `subscribe` of a node or a group, and for `feed` of a service.
+    /// The events of [`Transaction::emit`], for `subscribe` of a node or a group, and for `feed` of a service. A subscriber can continue
+    /// on any member, also after restarts, while its events are [kept](TableMachine::KEEP_EVENTS).
     pub fn feed(&self) -> &Feed<M::Event> {
         &self.feed
     }
@@ -88,49 +99,76 @@ impl<M: TableMachine> Tables<M> {
         raft_metadata: Vec<(Vec<u8>, Vec<u8>)>,
         fill: impl FnOnce(&mut Loader<'_>) -> Result<(), Failed>,
     ) -> Result<(), Failed> {
-        let mut rows = self.database.view(slot);
-        let mut bytes = 0;
-        let mut add = |row: &dyn AnyRow| {
-            let encoded = row.encode()?;
-            self.types.note(row, &encoded.content);
-            bytes += encoded.name.len() + encoded.content.bytes.len();
-            rows.set(Section::Data, &encoded.name, Some(encoded.content.bytes))?;
+        let mut loader =
+            SlotLoader::new(self.database.clone(), slot, self.view_of(slot), self.types.clone())?;
+        fill(&mut Loader { schema: self.schema, sink: &mut loader })?;
+        Ok(loader.finish(raft_metadata)?)
+    }
 
-            if bytes >= LOAD_BYTES {
-                self.load(rows.clone())?;
-                rows = self.database.view(slot);
-                bytes = 0;
-            }
-            Ok(())
-        };
-        fill(&mut Loader { schema: self.schema, add: &mut add })?;
+    /// Without the time of each command, an event would get that of an earlier command, and be dropped too early.
+    const EVENTS_NEED_TIME: bool = matches!(M::KEEP_EVENTS, Retention::Time(_));
 
-        for (name, value) in raft_metadata {
-            rows.set(Section::RaftMetadata, &name, Some(value))?;
+    fn in_slot(database: Database, types: Arc<RowTypes>, schema: Schema, slot: Slot, group: GroupId) -> Self {
+        let archive = database.clone();
+        Self {
+            feed: Feed::with_archive(move |after, last| events::read(&archive.view(slot), after, last)),
+            has_history: database.contains(slot).into(),
+            database,
+            types,
+            schema,
+            slot,
+            group,
+            failures: ReadFailures::default(),
         }
-        Ok(self.load(rows)?)
     }
 
-    fn run_command(&self, tx: &mut Transaction<M>, command: M::Command) -> io::Result<M::Response> {
-        Ok(tx
-            .atomically(&self.feed, TRANSACTION_BYTES_MAX, |tx| M::apply(tx, command))?
-            .unwrap_or_else(M::rejected))
-    }
+    /// Commits the entries that `run` applies, and the Raft metadata that it returns.
+    fn transact(
+        &self,
+        run: impl FnOnce(ApplyEntry<'_, M>) -> Result<RaftMetadataChanges, Failed>,
+    ) -> Result<(), Failed> {
+        let mut tx = Transaction::<M>::new(self.view(), self.types.clone())?;
+        let raft_metadata = run(&mut |entry, command| {
+            let has_history = self.has_history.swap(true, Ordering::Relaxed);
+            Ok(tx.apply(entry, command, &self.feed, has_history)?)
+        })?;
+        if !M::USES_TIME && matches!(M::next_wake(&tx), Ok(Some(_))) {
+            return Err(wrong_program(
+                "a timer would never run; set `TableMachine::USES_TIME` to true".to_owned(),
+            )
+            .into());
+        }
 
-    /// No caller would learn of a rejection, and the timer would stay due, and block all later ones. So there is no limit for the size,
-    /// and any other rejection is an error of the program.
-    fn run_timers(&self, tx: &mut Transaction<M>) -> io::Result<()> {
-        tx.atomically(&self.feed, usize::MAX, M::wake)?.map_err(|cause| {
-            wrong_program(format!(
-                "a timer has failed: {cause}. Correct `TableMachine::wake`, and start the node again"
-            ))
-        })
-    }
-
-    fn load(&self, rows: SlotView) -> io::Result<()> {
+        let mut rows = tx.finish()?;
+        for (name, value) in raft_metadata {
+            rows.set(Section::RaftMetadata, &name, value)?;
+        }
         self.types.store()?;
-        self.database.load(rows)
+        Ok(self.database.commit(rows)?)
     }
+
+    fn view_of(&self, slot: Slot) -> View {
+        View {
+            stored: self.database.view(slot),
+            schema: self.schema,
+            in_force: OnceLock::new(),
+            group: self.group,
+            page_bytes_max: PAGE_BYTES_MAX,
+            first_error: FirstError::new(self.failures.clone()),
+        }
+    }
+}
+
+/// Refuses a program whose indexes or rewrites differ from those that any state has in force.
+fn check_upkeep(database: &Database, schema: Schema) -> io::Result<()> {
+    for slot in database.slots()? {
+        match InForce::read(&database.view(slot), schema) {
+            // The node replaces this state once it runs. The damage must not keep the other groups from starting.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+            read => drop(read?),
+        }
+    }
+    Ok(())
 }
 
 /// Is equal only for programs in which the tables have the same types.
@@ -147,40 +185,37 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
 
     const FORMAT: Format = M::FORMAT;
     const BY_POSITION: bool = M::BY_POSITION;
-    const COMMAND_VERSION: u32 = M::COMMAND_VERSION;
+    const COMMAND_VERSION: u32 = if M::SCHEMA_VERSION > 0 { M::SCHEMA_VERSION } else { M::COMMAND_VERSION };
+    const SCHEMA_VERSION: Option<u32> = Some(M::SCHEMA_VERSION);
     const USES_TIME: bool = M::USES_TIME;
     const WAKE_VERSION: u32 = M::WAKE_VERSION;
     const HAS_DIGEST: bool = true;
     const USES_HOST_FILES: bool = true;
 
     fn apply(&self, batch: Batch<'_, Self>) -> Result<(), Failed> {
-        let mut tx = Transaction::new(self.view(), self.types.clone());
-        let raft_metadata = batch.run_steps(|index, now, command| {
-            tx.index = index;
-            tx.now = now;
-            Ok(match command {
-                Some(command) => Some(self.run_command(&mut tx, command)?),
-                None => self.run_timers(&mut tx).map(|()| None)?,
-            })
-        })?;
-        if !M::USES_TIME && matches!(M::next_wake(&tx), Ok(Some(_))) {
-            return Err(wrong_program(
-                "a timer would never run; set `TableMachine::USES_TIME` to true".to_owned(),
-            )
-            .into());
-        }
-
-        let mut rows = tx.view.stored;
-        for (name, value) in raft_metadata {
-            rows.set(Section::RaftMetadata, &name, value)?;
-        }
-        self.types.store()?;
-        Ok(self.database.commit(rows)?)
+        self.transact(|apply| batch.run_steps(apply))
     }
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         let view = self.view();
-        Ok(view.first_error.or(M::next_wake(&view)).map_err(io::Error::from)?)
+        match view.first_error.or(M::next_wake(&view)) {
+            Ok(due) => Ok(due),
+            Err(error) => match error.into_rejection()? {
+                Rejection::IndexNotReady { .. } => Ok(None),
+                cause => Err(cause.into()),
+            },
+        }
+    }
+
+    fn migration(&self) -> Result<Option<Migration>, Failed> {
+        if M::SCHEMA_VERSION == 0 {
+            return Ok(None);
+        }
+        Ok(migration::unfinished(&self.view()).map_err(io::Error::from)?)
+    }
+
+    fn migration_step(&self) -> Result<MigrationStep, Failed> {
+        Ok(migration::next_step(&self.view()).map_err(io::Error::from)?)
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {
@@ -209,10 +244,24 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
     }
 
     fn read_snapshot(&self, input: &mut dyn Read) -> Result<(), Failed> {
+        self.has_history.store(true, Ordering::Relaxed);
         self.load_slot(self.slot, Vec::new(), |tables| snapshot::read::<M>(input, tables))
     }
 
-    /// Covers the decoded rows. The stored bytes depend on the program that wrote each row, and on the order of its hash maps.
+    /// Drops the events. A subscriber of the old cluster may have seen later ones, and must read the state again.
+    fn restored(&self, index: u64) -> Result<(), Failed> {
+        let mut rows = self.database.view(self.slot);
+        let Some(mut log) = EventLog::read(&rows)? else { return Ok(()) };
+        while log.drop_some(&mut rows)? {
+            log.write(&mut rows)?;
+            self.database.commit(rows)?;
+            rows = self.database.view(self.slot);
+        }
+        EventLog::after(index).write(&mut rows)?;
+        Ok(self.database.commit(rows)?)
+    }
+
+    /// Covers the decoded rows, and their indexes. The stored bytes depend on the program that wrote each row, and on the order of its hash maps.
     fn digest(
         view: &View,
         check_wanted: &mut dyn FnMut() -> io::Result<()>,
@@ -232,6 +281,19 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
             values = values.wrapping_add(xxh3_64_with_seed(&stored.key, digest.values));
             fields = fields.wrapping_add(digest.fields);
             order = order.wrapping_add(xxh3_64_with_seed(&stored.key, in_order));
+        }
+
+        let in_force = view.in_force().map_err(io::Error::from)?;
+        values = values.wrapping_add(in_force.digest()?);
+        // What is left of a removed index depends on whether the state was read from a snapshot.
+        for active in in_force.upkeep.iter().filter(|active| !matches!(active.phase, Phase::Clearing(_))) {
+            let names = NameRange::of_table(active.declared.name);
+            for entry in view.stored.range(Section::Indexes, &names.start, names.end.as_deref()) {
+                check_wanted()?;
+                let entry = entry?;
+                values =
+                    values.wrapping_add(xxh3_64_with_seed(&entry.key, xxh3_64_with_seed(&entry.value, 0)));
+            }
         }
         Ok((Digest { values, fields }, M::IS_ORDERED.then_some(order)))
     }
@@ -257,7 +319,7 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
     }
 
     fn needs_time(command: &M::Command) -> bool {
-        M::needs_time(command)
+        M::needs_time(command) || Self::EVENTS_NEED_TIME
     }
 
     fn requested(command: &M::Command) -> Option<&M::Command> {
@@ -269,15 +331,7 @@ impl<M: TableMachine> StorageEngine for Tables<M> {
     type State = Self;
 
     fn state(&self, slot: Slot, group: GroupId) -> Self {
-        Self {
-            database: self.database.clone(),
-            types: self.types.clone(),
-            schema: self.schema,
-            slot,
-            group,
-            feed: Feed::default(),
-            failures: ReadFailures::default(),
-        }
+        Self::in_slot(self.database.clone(), self.types.clone(), self.schema, slot, group)
     }
 
     fn slots(&self) -> Result<Vec<Slot>, Failed> {

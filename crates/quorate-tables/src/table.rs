@@ -7,12 +7,14 @@ use std::{fmt, io};
 use crate::error::wrong_program;
 use crate::key::table_of;
 use crate::row::{AnyRow, TypedRow};
-use crate::{Key, Value};
+use crate::upkeep::{Upkeep, Versions};
+use crate::{Key, TableMachine, Value};
 
 /// Maximum size of the name of a table, in bytes.
 pub(crate) const TABLE_NAME_BYTES_MAX: usize = 64;
 
-/// Declares the tables of a [`TableMachine`](crate::TableMachine) as constants, and lists them in its [`TABLES`](HasTables::TABLES).
+/// Declares the tables, [indexes](crate::Index) and [rewrites](crate::Rewrite) of a [`TableMachine`] as constants, and lists them in its
+/// [`TABLES`](HasTables::TABLES).
 ///
 /// ```
 /// # use quorate_tables::{Table, tables};
@@ -54,14 +56,20 @@ pub struct UnlistedTable<K, V>(Table<K, V>);
     note = "declare them in `quorate_tables::tables! {{ for {Self}; … }}`"
 )]
 pub trait HasTables {
-    /// All tables. A second state machine with the same tables can repeat the list of the first.
+    /// All tables, indexes and rewrites. A second state machine with the same tables can repeat the list of the first.
     const TABLES: &'static [&'static dyn AnyTable];
 }
 
-/// A [`Table`] of any types.
+/// A [`Table`], an [`Index`](crate::Index) or a [`Rewrite`](crate::Rewrite) of any types.
 pub trait AnyTable: Sync {
     #[doc(hidden)]
-    fn declaration(&self) -> &Declaration;
+    fn declared(&self) -> Declared<'_>;
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum Declared<'a> {
+    Table(&'a Declaration),
+    Upkeep(&'a Upkeep),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -113,23 +121,49 @@ impl<K, V> UnlistedTable<K, V> {
 }
 
 impl Schema {
-    pub(crate) fn new(tables: &'static [&'static dyn AnyTable]) -> io::Result<Self> {
-        let schema = Self(tables);
-        for Declaration { name, .. } in schema.tables() {
+    pub(crate) fn of<M: TableMachine>() -> io::Result<Self> {
+        let schema = Self(M::TABLES);
+        let names =
+            || schema.tables().map(|table| table.name).chain(schema.upkeep().map(|upkeep| upkeep.name));
+        for name in names() {
             if !(1..=TABLE_NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
                 return Err(wrong_program(format!(
-                    "the table {name:?} needs a name of 1 to {TABLE_NAME_BYTES_MAX} bytes, without control characters"
+                    "the table or index {name:?} needs a name of 1 to {TABLE_NAME_BYTES_MAX} bytes, without control characters"
                 )));
             }
-            if schema.tables().filter(|other| other.name == *name).count() > 1 {
-                return Err(wrong_program(format!("two tables have the name `{name}`; rename the new one")));
+            if names().filter(|other| *other == name).count() > 1 {
+                return Err(wrong_program(format!(
+                    "two tables or indexes have the name `{name}`; rename the new one"
+                )));
             }
+        }
+
+        for upkeep in schema.upkeep() {
+            schema.check_listed(&upkeep.table)?;
+            check_versions(upkeep, M::SCHEMA_VERSION)?;
         }
         Ok(schema)
     }
 
     pub(crate) fn tables(self) -> impl Iterator<Item = &'static Declaration> {
-        self.0.iter().map(|table| table.declaration())
+        self.0.iter().filter_map(|listed| match listed.declared() {
+            Declared::Table(table) => Some(table),
+            Declared::Upkeep(_) => None,
+        })
+    }
+
+    pub(crate) fn upkeep(self) -> impl Iterator<Item = &'static Upkeep> {
+        self.0.iter().filter_map(|listed| match listed.declared() {
+            Declared::Table(_) => None,
+            Declared::Upkeep(upkeep) => Some(upkeep),
+        })
+    }
+
+    /// In an order that all programs agree on.
+    pub(crate) fn upkeep_by_version(self) -> Vec<&'static Upkeep> {
+        let mut upkeep = Vec::from_iter(self.upkeep());
+        upkeep.sort_by_key(|upkeep| (upkeep.versions.since, upkeep.name));
+        upkeep
     }
 
     /// Refuses the table of another state machine.
@@ -140,6 +174,17 @@ impl Schema {
         }
         Err(wrong_program(format!(
             "the table `{name}` belongs to another state machine; use only those of this one's `tables!`"
+        )))
+    }
+
+    /// Refuses the index or the rewrite of another state machine.
+    pub(crate) fn check_upkeep_listed(self, upkeep: &Upkeep) -> io::Result<()> {
+        self.check_listed(&upkeep.table)?;
+        if self.upkeep().any(|listed| listed.name == upkeep.name && listed.table.name == upkeep.table.name) {
+            return Ok(());
+        }
+        Err(wrong_program(format!(
+            "{upkeep} belongs to another state machine; use only those of this one's `tables!`"
         )))
     }
 
@@ -157,9 +202,26 @@ impl Schema {
     }
 }
 
+fn check_versions(upkeep: &Upkeep, schema_version: u32) -> io::Result<()> {
+    let Versions { since, until } = upkeep.versions;
+    let newest = until.unwrap_or(since);
+    let cause = if until.is_some_and(|until| until <= since) {
+        format!("{upkeep} ends before it begins; pass a greater version to `until` than to `since`")
+    } else if newest > schema_version {
+        format!("{upkeep} names schema version {newest}; set `TableMachine::SCHEMA_VERSION` to at least that")
+    } else if since == 0 && !upkeep.is_index() {
+        format!(
+            "{upkeep} has no version; raise `TableMachine::SCHEMA_VERSION`, and pass that number to `since`"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(wrong_program(cause))
+}
+
 impl<K, V> AnyTable for Table<K, V> {
-    fn declaration(&self) -> &Declaration {
-        &self.declaration
+    fn declared(&self) -> Declared<'_> {
+        Declared::Table(&self.declaration)
     }
 }
 

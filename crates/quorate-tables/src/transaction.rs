@@ -1,46 +1,49 @@
-//! The writes of one command, their limit, and their rollback.
+//! One log entry on the tables: its writes and its events, which take effect together or not at all.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::{fmt, io};
 
+use quorate_node::disk::AppliedEntry;
 use quorate_node::{Feed, Time};
 
-use crate::database::Section;
-use crate::row::{AnyRow, TypedRow};
+use crate::database::SlotView;
+use crate::error::wrong_program;
+use crate::events::{EventLog, EventRow};
+use crate::row::TypedRow;
 use crate::types::RowTypes;
-use crate::{Error, Key, Rejection, Table, TableMachine, Value, View};
+use crate::upkeep::migration;
+use crate::writer::{Savepoint, Writer};
+use crate::{Abort, Error, Key, Outcome as _, Rejection, Table, TableMachine, Value, View};
 
 /// Maximum size of the changes of one command, in bytes: 32 MiB.
 ///
 /// Each put and each deletion counts 64 bytes, the name of its table, and its key. A put also counts its key and its value as they are
-/// stored, with the names of their fields.
+/// stored, with the names of their fields. Each key that a row gains or loses in an index counts as a further change.
 pub const TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// Like the limit, this decides the effect of commands, and must be the same in all versions.
-const CHANGE_BYTES: usize = 64;
 
 /// The tables while a command is applied. It has all reads of a [`View`], and these see its own changes.
 pub struct Transaction<M: TableMachine> {
     /// Also has the changes of the earlier commands of the batch.
-    pub(crate) view: View,
-    types: Arc<RowTypes>,
-    pub(crate) index: u64,
-    pub(crate) now: Time,
-    /// What the present command may still change.
-    bytes_left: usize,
+    writer: Writer,
+    index: u64,
+    now: Time,
+    /// Those of the present command.
     events: Vec<M::Event>,
+    /// Those of the earlier commands of the batch.
+    event_rows: Vec<EventRow>,
 }
 
 impl<M: TableMachine> Transaction<M> {
-    /// Adds a row, or replaces its value.
+    /// Adds a row, or replaces its value. The indexes of the table follow.
     ///
     /// # Errors
     ///
     /// A [`Rejection`], or the disk has failed.
     pub fn put<K: Key, V: Value>(&mut self, table: Table<K, V>, key: K, value: V) -> Result<(), Error> {
         let listed = self.schema.check_listed(&table.declaration).map_err(Error::local);
-        let result = listed.and_then(|()| self.put_row(&TypedRow::new(&table.declaration, key, value)));
+        let result =
+            listed.and_then(|()| self.writer.put(&mut TypedRow::new(&table.declaration, key, value)));
         self.first_error.note(result)
     }
 
@@ -51,11 +54,11 @@ impl<M: TableMachine> Transaction<M> {
     /// A [`Rejection`], or the disk has failed.
     pub fn delete<K: Key, V: Value>(&mut self, table: Table<K, V>, key: &K) -> Result<(), Error> {
         let Some(name) = self.first_error.note(self.name_of(table, key))? else { return Ok(()) };
-        let result = self.set(&name, None);
+        let result = self.writer.delete(table.declaration.name, &name);
         self.first_error.note(result)
     }
 
-    /// Adds an event to the [feed](crate::Tables::feed). Subscribers get it once the command is applied.
+    /// Adds an event to the [feed](crate::Tables::feed). It is stored with the changes of the command, and subscribers get it afterwards.
     pub fn emit(&mut self, event: M::Event) {
         self.events.push(event);
     }
@@ -70,59 +73,118 @@ impl<M: TableMachine> Transaction<M> {
         const { assert!(M::USES_TIME, "set `TableMachine::USES_TIME` to true") };
         self.now
     }
+}
 
-    pub(crate) fn new(view: View, types: Arc<RowTypes>) -> Self {
+/// After an `io::Error` of any of these methods, the whole batch must be discarded.
+impl<M: TableMachine> Transaction<M> {
+    pub(crate) fn new(view: View, types: Arc<RowTypes>) -> io::Result<Self> {
         // The size of a stored row depends on the program that wrote it, so members would get different pages.
-        let view = View { page_bytes_max: usize::MAX, ..view };
-        Self { view, types, index: 0, now: Time::default(), bytes_left: 0, events: Vec::new() }
+        let writer = Writer::new(View { page_bytes_max: usize::MAX, ..view }, types)?;
+        Ok(Self { writer, index: 0, now: Time::default(), events: Vec::new(), event_rows: Vec::new() })
     }
 
-    /// Runs a command or a timer, and rolls it back if it is rejected. After an `io::Error`, the whole batch must be discarded.
-    pub(crate) fn atomically<T>(
+    /// Applies a command, a timer or a step. `has_history` says whether earlier entries may have had events.
+    pub(crate) fn apply(
         &mut self,
+        entry: AppliedEntry,
+        command: Option<M::Command>,
         feed: &Feed<M::Event>,
-        bytes_max: usize,
-        run: impl FnOnce(&mut Self) -> Result<T, Error>,
-    ) -> io::Result<Result<T, Rejection>> {
-        let savepoint = self.view.stored.clone();
-        self.bytes_left = bytes_max;
-        let returned = run(self);
+        has_history: bool,
+    ) -> io::Result<Option<M::Response>> {
+        self.index = entry.index;
+        self.now = entry.time;
+        let has_changed_upkeep = self.apply_mark(entry.schema_version, has_history)?;
 
-        match self.first_error.or(returned) {
-            Ok(result) => {
-                for event in self.events.drain(..) {
-                    feed.push(self.index, event);
-                }
-                Ok(Ok(result))
+        match (command, entry.migration_step) {
+            (Some(command), _) => return self.run_command(command, feed).map(Some),
+            (None, None) => self.run_timers(feed)?,
+            // The leader has chosen the number of rows for the upkeep before this entry.
+            (None, Some(_)) if has_changed_upkeep => {}
+            (None, Some(step)) => {
+                self.writer.bytes_left = usize::MAX;
+                migration::step(&mut self.writer, step.rows)?;
             }
-            Err(error) => {
-                self.view.stored = savepoint;
-                self.view.first_error.clear();
-                self.events.clear();
-                error.into_rejection().map(Err)
-            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the changes of the batch.
+    pub(crate) fn finish(self) -> io::Result<SlotView> {
+        let mut rows = self.writer.view.stored;
+        EventLog::append(&mut rows, self.event_rows, M::KEEP_EVENTS)?;
+        Ok(rows)
+    }
+
+    /// Returns whether any upkeep has begun or ended.
+    fn apply_mark(&mut self, version: Option<u32>, has_history: bool) -> io::Result<bool> {
+        let Some(version) = version else { return Ok(false) };
+        let in_force = self.writer.in_force();
+        if in_force.is_marked && version <= in_force.version {
+            return Ok(false);
+        }
+
+        if !in_force.is_marked {
+            let complete_after = if has_history { self.index.saturating_sub(1) } else { 0 };
+            EventLog::after(complete_after).write(&mut self.writer.view.stored)?;
+        }
+        Ok(migration::raise(&mut self.writer, version)?)
+    }
+
+    fn run_command(&mut self, command: M::Command, feed: &Feed<M::Event>) -> io::Result<M::Response> {
+        let savepoint = self.writer.savepoint();
+        self.writer.bytes_left = TRANSACTION_BYTES_MAX;
+        let returned = match M::apply(self, command) {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(Abort::Refused(refusal)) => Ok(Err(refusal)),
+            Err(Abort::Failed(error)) => Err(error),
+        };
+
+        let response = match self.first_error.or(returned) {
+            Ok(Err(refusal)) if self.writer.in_force().is_marked => M::Response::of(Err(refusal)),
+            // A program of 0.1.5 has kept the changes of a refusal. Its entries must have the same effect here, and in each replay.
+            Ok(result) => match self.keep_events(feed) {
+                Ok(()) => return Ok(M::Response::of(result)),
+                Err(error) => M::rejected(error.into_rejection()?),
+            },
+            Err(error) => M::rejected(error.into_rejection()?),
+        };
+        self.roll_back(savepoint);
+        Ok(response)
+    }
+
+    /// No caller would learn of a rejection, and the timer would stay due, and block all later ones. So there is no limit for the size,
+    /// and any rejection that lasts is an error of the program.
+    fn run_timers(&mut self, feed: &Feed<M::Event>) -> io::Result<()> {
+        let savepoint = self.writer.savepoint();
+        self.writer.bytes_left = usize::MAX;
+        let returned = M::wake(self);
+        let Err(error) = self.first_error.or(returned).and_then(|()| self.keep_events(feed)) else {
+            return Ok(());
+        };
+
+        self.roll_back(savepoint);
+        match error.into_rejection()? {
+            Rejection::IndexNotReady { .. } => Ok(()),
+            cause => Err(wrong_program(format!(
+                "a timer has failed: {cause}. Correct `TableMachine::wake`, and start the node again"
+            ))),
         }
     }
 
-    fn put_row(&mut self, row: &dyn AnyRow) -> Result<(), Error> {
-        let encoded = row.encode()?;
-        // During an upgrade, only some members write a new field with its default. They must not reach the limit before the others.
-        self.count(encoded.content.len_without_defaults())?;
-        self.types.note(row, &encoded.content);
-        self.set(&encoded.name, Some(encoded.content.bytes))
-    }
-
-    fn set(&mut self, name: &[u8], content: Option<Vec<u8>>) -> Result<(), Error> {
-        self.count(CHANGE_BYTES + name.len())?;
-        self.view.stored.set(Section::Data, name, content).map_err(Error::local)
-    }
-
-    fn count(&mut self, bytes: usize) -> Result<(), Error> {
-        if bytes > self.bytes_left {
-            return Err(Error::rejected(Rejection::TransactionTooLarge));
+    fn keep_events(&mut self, feed: &Feed<M::Event>) -> Result<(), Error> {
+        if !self.events.is_empty() && self.writer.in_force().is_marked {
+            self.event_rows.push(EventRow::of(self.index, self.now, &self.events)?);
         }
-        self.bytes_left -= bytes;
+        for event in self.events.drain(..) {
+            feed.push(self.index, event);
+        }
         Ok(())
+    }
+
+    fn roll_back(&mut self, savepoint: Savepoint) {
+        self.writer.roll_back(savepoint);
+        self.writer.view.first_error.clear();
+        self.events.clear();
     }
 }
 
@@ -130,7 +192,7 @@ impl<M: TableMachine> Deref for Transaction<M> {
     type Target = View;
 
     fn deref(&self) -> &View {
-        &self.view
+        &self.writer.view
     }
 }
 

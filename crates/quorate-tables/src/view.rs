@@ -1,17 +1,22 @@
 //! Reads of tables, in a query or in a transaction.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::ops::RangeBounds;
+use std::sync::{Arc, OnceLock};
 
 use quorate_node::fleet::GroupId;
 
 use crate::database::{Row, Section, SlotRows, SlotView};
 use crate::engine::Direction;
-use crate::key::{NameRange, row_name, table_prefix};
+use crate::error::wrong_program;
+use crate::key::{EncodedKey, NAME_BYTES_MAX, NameRange, row_at, row_name, table_prefix};
 use crate::read_errors::FirstError;
+use crate::readable::RowOrder;
 use crate::row::{RowContent, TypedRow};
-use crate::table::Schema;
-use crate::{Cursor, Error, HasPrefix, Key, Page, Table, Value};
+use crate::table::{Declaration, Schema};
+use crate::upkeep::in_force::{InForce, Phase};
+use crate::{Cursor, Error, HasPrefix, Key, Keyed, Page, Readable, Rejection, Table, Upkeep, Value};
 
 /// All tables at one log index. Later commands do not change it. Reads may wait for the disk.
 ///
@@ -19,6 +24,8 @@ use crate::{Cursor, Error, HasPrefix, Key, Page, Table, Value};
 pub struct View {
     pub(crate) stored: SlotView,
     pub(crate) schema: Schema,
+    /// Read at its first use.
+    pub(crate) in_force: OnceLock<Arc<InForce>>,
     pub(crate) group: GroupId,
     pub(crate) page_bytes_max: usize,
     pub(crate) first_error: FirstError,
@@ -26,10 +33,12 @@ pub struct View {
 
 /// The keys and values of a range, in order. There are no rows after an error.
 ///
-/// These are the rows as they were when the range was opened. So a transaction may change them in its loop.
+/// These are the rows as they were when the range was opened. So a transaction may change them in its loop. In an index, a row comes once
+/// for each of its keys in the range.
 #[must_use = "rows are read only when they are iterated"]
 pub struct Rows<K, V> {
-    table: Table<K, V>,
+    order: RowOrder,
+    types: PhantomData<fn() -> (K, V)>,
     /// `None` after an error was returned.
     stored: Option<Result<SlotRows, Error>>,
     direction: Direction,
@@ -38,13 +47,13 @@ pub struct Rows<K, V> {
 }
 
 impl View {
-    /// The value of a key.
+    /// The value of a key in a table. In a [`Unique`](crate::Unique) index, the key and the value of the row.
     ///
     /// # Errors
     ///
     /// If the row cannot be read.
-    pub fn get<K: Key, V: Value>(&self, table: Table<K, V>, key: &K) -> Result<Option<V>, Error> {
-        self.first_error.note(self.find(table, key))
+    pub fn get<T: Keyed>(&self, table: T, key: &T::By) -> Result<Option<T::Found>, Error> {
+        self.first_error.note(table.find(self, key))
     }
 
     /// The row with the least key.
@@ -52,18 +61,27 @@ impl View {
     /// # Errors
     ///
     /// If the row cannot be read.
-    pub fn first<K: Key + Ord, V: Value>(&self, table: Table<K, V>) -> Result<Option<(K, V)>, Error> {
+    pub fn first<T: Readable<By: Ord>>(&self, table: T) -> Result<Option<(T::Key, T::Value)>, Error> {
         self.all(table).next().transpose()
     }
 
-    /// All rows of a table.
-    pub fn all<K: Key, V: Value>(&self, table: Table<K, V>) -> Rows<K, V> {
-        self.rows(table, Ok(NameRange::of_table(table.declaration.name)))
+    /// All rows of a table or an index.
+    pub fn all<T: Readable>(&self, table: T) -> Rows<T::Key, T::Value> {
+        self.rows(table.order(), Ok(NameRange::of_table(table.order().name())))
     }
 
     /// The rows with these keys, such as `10..20`. A range that ends before its start is empty.
-    pub fn range<K: Key + Ord, V: Value>(&self, table: Table<K, V>, keys: impl RangeBounds<K>) -> Rows<K, V> {
-        self.rows(table, NameRange::of_keys(table.declaration.name, &keys))
+    pub fn range<T: Readable<By: Ord>>(
+        &self,
+        table: T,
+        keys: impl RangeBounds<T::By>,
+    ) -> Rows<T::Key, T::Value> {
+        self.rows(table.order(), NameRange::of_keys(table.order().name(), &keys))
+    }
+
+    /// The rows that have this key in an [`Index`](crate::Index).
+    pub fn with_key<T: Readable>(&self, index: T, key: &T::By) -> Rows<T::Key, T::Value> {
+        self.rows(index.order(), NameRange::of_keys::<T::By>(index.order().name(), &(key..=key)))
     }
 
     /// The rows whose key is a tuple that begins with these elements.
@@ -76,12 +94,23 @@ impl View {
     ///     view.with_prefix(LETTERS, &(tenant,)).rev().take(10).collect()
     /// }
     /// ```
-    pub fn with_prefix<K: Key + HasPrefix<P>, V: Value, P: Key + Ord>(
+    pub fn with_prefix<T: Readable<By: HasPrefix<P>>, P: Key + Ord>(
         &self,
-        table: Table<K, V>,
+        table: T,
         prefix: &P,
-    ) -> Rows<K, V> {
-        self.rows(table, NameRange::of_keys::<P>(table.declaration.name, &(prefix..=prefix)))
+    ) -> Rows<T::Key, T::Value> {
+        self.rows(table.order(), NameRange::of_keys::<P>(table.order().name(), &(prefix..=prefix)))
+    }
+
+    /// Whether a [new](crate::UnlistedIndex::since) index covers all rows, or a [`Rewrite`](crate::Rewrite) has changed all rows.
+    ///
+    /// A command gets the same answer on each member. So an old command may switch from an index of your own to a declared one.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn is_ready(&self, index: impl Into<Upkeep>) -> Result<bool, Error> {
+        self.first_error.note(self.is_complete(&index.into()))
     }
 
     /// The group of these tables in a fleet. On a node with one group, this is 0.
@@ -100,7 +129,19 @@ impl View {
         row_name(table.declaration.name, key)
     }
 
-    fn find<K: Key, V: Value>(&self, table: Table<K, V>, key: &K) -> Result<Option<V>, Error> {
+    pub(crate) fn in_force(&self) -> Result<&Arc<InForce>, Error> {
+        if let Some(known) = self.in_force.get() {
+            return Ok(known);
+        }
+        let read = InForce::read(&self.stored, self.schema).map_err(Error::local)?;
+        Ok(self.in_force.get_or_init(|| Arc::new(read)))
+    }
+
+    pub(crate) fn find_in_table<K: Key, V: Value>(
+        &self,
+        table: Table<K, V>,
+        key: &K,
+    ) -> Result<Option<V>, Error> {
         let Some(name) = self.name_of(table, key)? else { return Ok(None) };
         let Some(bytes) = self.stored.get(Section::Data, &name).map_err(Error::local)? else {
             return Ok(None);
@@ -109,11 +150,55 @@ impl View {
         Ok(Some(row.content.value))
     }
 
-    fn rows<K, V>(&self, table: Table<K, V>, names: Result<NameRange, Error>) -> Rows<K, V> {
-        let names = self.schema.check_listed(&table.declaration).map_err(Error::local).and(names);
-        let stored = names.map(|names| self.stored.range(Section::Data, &names.start, names.end.as_deref()));
+    pub(crate) fn find_in_index<K: Key, V: Value>(
+        &self,
+        index: &Upkeep,
+        key: &impl Key,
+    ) -> Result<Option<(K, V)>, Error> {
+        self.check_readable(index)?;
+        let entry = EncodedKey::of(index.name, key)?.into_prefix();
+        if entry.len() > NAME_BYTES_MAX {
+            return Ok(None);
+        }
+        let Some(position) = self.stored.get(Section::Indexes, &entry).map_err(Error::local)? else {
+            return Ok(None);
+        };
+        decode(&index.table, &row_of_entry(&self.stored, index, &position)?).map(Some)
+    }
+
+    fn is_complete(&self, upkeep: &Upkeep) -> Result<bool, Error> {
+        self.schema.check_upkeep_listed(upkeep).map_err(Error::local)?;
+        let in_force = self.in_force()?;
+        Ok(match in_force.phase_of(upkeep) {
+            Some(phase) => *phase == Phase::Ready,
+            None => !upkeep.is_index() && upkeep.versions.has_ended(in_force.version),
+        })
+    }
+
+    fn check_readable(&self, index: &Upkeep) -> Result<(), Error> {
+        if self.is_complete(index)? {
+            return Ok(());
+        }
+        // A new group gets its later indexes only with its first entry, and may be read before that.
+        let table = NameRange::of_table(index.table.name);
+        match self.stored.range(Section::Data, &table.start, table.end.as_deref()).next() {
+            None => Ok(()),
+            Some(Ok(_)) => Err(Error::rejected(Rejection::IndexNotReady { index: index.name.to_owned() })),
+            Some(Err(error)) => Err(Error::local(error)),
+        }
+    }
+
+    fn rows<K, V>(&self, order: RowOrder, names: Result<NameRange, Error>) -> Rows<K, V> {
+        let checked = match &order.index {
+            Some(index) => self.check_readable(index),
+            None => self.schema.check_listed(&order.table).map_err(Error::local),
+        };
+        let stored = checked
+            .and(names)
+            .map(|names| self.stored.range(order.section(), &names.start, names.end.as_deref()));
         Rows {
-            table,
+            order,
+            types: PhantomData,
             stored: Some(stored),
             direction: Direction::Forward,
             page_bytes_max: self.page_bytes_max,
@@ -160,9 +245,9 @@ impl<K: Key, V: Value> Rows<K, V> {
     ///
     /// If a row cannot be read.
     pub fn page(mut self, cursor: Option<Cursor>, limit: usize) -> Result<Page<K, V>, Error> {
-        let table = table_prefix(self.table.declaration.name);
+        let table = table_prefix(self.order.name());
         if let (Some(cursor), Some(Ok(stored))) = (cursor, &mut self.stored) {
-            stored.skip_to(Section::Data, &[&table[..], &cursor.position].concat(), self.direction);
+            stored.skip_to(self.order.section(), &[&table[..], &cursor.position].concat(), self.direction);
         }
 
         let mut rows = Vec::new();
@@ -176,8 +261,9 @@ impl<K: Key, V: Value> Rows<K, V> {
                 }
                 return Ok(Page { rows, next: Some(Cursor { position }) });
             }
-            rows.push(self.decode(&row)?);
-            bytes += row.value.len();
+            let stored = self.row_of(&row)?;
+            rows.push(self.decode(&stored)?);
+            bytes += stored.value.len();
             last = Some(row);
         }
         Ok(Page { rows, next: None })
@@ -185,7 +271,7 @@ impl<K: Key, V: Value> Rows<K, V> {
 
     fn advance(&mut self, direction: Direction) -> Option<Result<(K, V), Error>> {
         let row = self.next_stored(direction).transpose()?;
-        Some(row.and_then(|row| self.decode(&row)))
+        Some(row.and_then(|row| self.row_of(&row)).and_then(|row| self.decode(&row)))
     }
 
     fn next_stored(&mut self, direction: Direction) -> Result<Option<Row>, Error> {
@@ -197,10 +283,18 @@ impl<K: Key, V: Value> Rows<K, V> {
         self.end_at_error(row)
     }
 
+    /// The row of the table for what the range has found.
+    fn row_of(&mut self, found: &Row) -> Result<Row, Error> {
+        let row = match (&self.order.index, &self.stored) {
+            (Some(index), Some(Ok(entries))) => row_of_entry(entries.view(), index, &found.value),
+            _ => Ok(Row { key: found.key.clone(), value: found.value.clone() }),
+        };
+        self.end_at_error(row)
+    }
+
     fn decode(&mut self, row: &Row) -> Result<(K, V), Error> {
-        let row = TypedRow::decode(&self.table.declaration, &row.key, &row.value).map_err(Error::local);
-        let RowContent { key, value } = self.end_at_error(row)?.content;
-        Ok((key, value))
+        let decoded = decode(&self.order.table, row);
+        self.end_at_error(decoded)
     }
 
     fn end_at_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
@@ -209,6 +303,22 @@ impl<K: Key, V: Value> Rows<K, V> {
         }
         self.first_error.note(result)
     }
+}
+
+fn row_of_entry(rows: &SlotView, index: &Upkeep, position: &[u8]) -> Result<Row, Error> {
+    let name = row_at(index.table.name, position);
+    let Some(value) = rows.get(Section::Data, &name).map_err(Error::local)? else {
+        return Err(Error::local(wrong_program(format!(
+            "{index} names a row that is deleted, so its function has changed. Add an index with a new name, and remove this one"
+        ))));
+    };
+    Ok(Row { key: name.into(), value })
+}
+
+fn decode<K: Key, V: Value>(table: &Declaration, row: &Row) -> Result<(K, V), Error> {
+    let RowContent { key, value } =
+        TypedRow::decode(table, &row.key, &row.value).map_err(Error::local)?.content;
+    Ok((key, value))
 }
 
 impl<K: Key, V: Value> Iterator for Rows<K, V> {
@@ -237,6 +347,6 @@ impl fmt::Debug for View {
 
 impl<K, V> fmt::Debug for Rows<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rows").field("table", &self.table).finish_non_exhaustive()
+        f.debug_struct("Rows").field("table", &self.order.name()).finish_non_exhaustive()
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use quorate_node::{Disk, Failed, Snapshot as _, StateMachine, Time};
 use quorate_tables::{
-    AnyTable, Error, HasTables, Loader, Rejection, Table, TableMachine, Tables, Transaction, Value, View,
+    Abort, AnyTable, Error, HasTables, Loader, Rejection, Table, TableMachine, Tables, Transaction, Value,
+    View,
 };
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +93,7 @@ impl<L: Letter> TableMachine for Mail<L> {
     type Event = u64;
     const USES_TIME: bool = true;
 
-    fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<Response, Error> {
+    fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<(), Abort<Rejection>> {
         match command {
             Command::Send(letters) => {
                 for (id, bytes) in letters {
@@ -109,7 +110,7 @@ impl<L: Letter> TableMachine for Mail<L> {
                 }
             }
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn rejected(cause: Rejection) -> Response {

@@ -4,8 +4,11 @@
 mod clusters;
 mod keys;
 mod mail;
+mod migrations;
 mod one_table;
 mod pages;
 mod real_nodes;
 mod released_data;
+#[allow(dead_code, reason = "the tests of `state.rs` use the rest")]
+mod stock;
 mod types;

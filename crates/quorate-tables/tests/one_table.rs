@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_node::{DiskStateMachine, Failed};
 use quorate_tables::{
-    AnyTable, Error, HasTables, Key, Rejection, Table, TableMachine, Tables, Transaction, Value,
+    Abort, AnyTable, HasTables, Key, Rejection, Table, TableMachine, Tables, Transaction, Value,
 };
 
 /// The same table under another name, and with the field `note` dropped.
@@ -44,14 +44,16 @@ impl<K: Key, V: Value, const VARIANT: u8> HasTables for OneTable<K, V, VARIANT> 
 
 impl<K: Key, V: Value, const VARIANT: u8> TableMachine for OneTable<K, V, VARIANT> {
     type Command = ();
-    type Response = ();
+    type Response = Result<(), Rejection>;
     type Event = ();
 
-    fn apply(_: &mut Transaction<Self>, (): ()) -> Result<(), Error> {
+    fn apply(_: &mut Transaction<Self>, (): ()) -> Result<(), Abort<Rejection>> {
         Ok(())
     }
 
-    fn rejected(_: Rejection) {}
+    fn rejected(cause: Rejection) -> Self::Response {
+        Err(cause)
+    }
 
     fn frees_space((): &()) -> bool {
         false

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_node::fleet::{Fleet, Limits, Placement, StorageEngine as _};
 use quorate_node::{Builder, Disk, Node};
-use quorate_tables::{Error, Rejection, Table, TableMachine, Tables, Transaction, View, tables};
+use quorate_tables::{Abort, Rejection, Table, TableMachine, Tables, Transaction, View, tables};
 use tempfile::{TempDir, tempdir};
 
 tables! {
@@ -27,11 +27,11 @@ impl TableMachine for Notes {
     type Response = Result<(), Rejection>;
     type Event = ();
 
-    fn apply(tx: &mut Transaction<Self>, count: u64) -> Result<Self::Response, Error> {
+    fn apply(tx: &mut Transaction<Self>, count: u64) -> Result<(), Abort<Rejection>> {
         for id in 0..count {
             tx.put(NOTES, id, format!("note {id:040}"))?;
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn rejected(cause: Rejection) -> Self::Response {

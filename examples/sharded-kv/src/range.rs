@@ -5,7 +5,9 @@ use std::io::Read;
 
 use quorate_node::Failed;
 use quorate_node::fleet::GroupId;
-use quorate_tables::{Error, Loader, Rejection, Table, TableMachine, Transaction, View, tables};
+use quorate_tables::{
+    Abort, Error, Loader, Outcome, Rejection, Table, TableMachine, Transaction, View, tables,
+};
 use serde::{Deserialize, Serialize};
 
 tables! {
@@ -112,6 +114,16 @@ pub(crate) enum Response {
     Rejected(Rejection),
 }
 
+/// No command changes anything before it knows its response, so all responses count as replies.
+impl Outcome for Response {
+    type Reply = Self;
+    type Refusal = Self;
+
+    fn of(result: Result<Self, Self>) -> Self {
+        result.unwrap_or_else(|refusal| refusal)
+    }
+}
+
 impl TableMachine for Range {
     type Command = Command;
     type Response = Response;
@@ -119,8 +131,8 @@ impl TableMachine for Range {
 
     const COMMAND_VERSION: u32 = 1;
 
-    fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<Response, Error> {
-        match command {
+    fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<Response, Abort<Response>> {
+        let response = match command {
             Command::Write { key, value } => write(tx, key, value),
             Command::NewGroup => Ok(Response::Group(tx.index())),
             Command::Freeze { key, to } => freeze(tx, key, to),
@@ -129,7 +141,8 @@ impl TableMachine for Range {
             Command::Get { key } => answer(tx, Query::Part, key),
             Command::Set { key, value } => write(tx, key, value).and_then(|response| with_part(tx, response)),
             Command::Cut { key, to } => freeze(tx, key, to).and_then(|response| with_part(tx, response)),
-        }
+        };
+        Ok(response?)
     }
 
     fn rejected(cause: Rejection) -> Response {

@@ -84,6 +84,10 @@ pub enum AlarmKind {
     FallsBehind,
     /// The states of this node have reached their share of its [memory](crate::Builder::memory_bytes_max). Commands that add data are refused.
     NoMemory,
+    /// An index or a rewrite of `quorate-tables` waits for an upgrade, or is not complete yet. The leader raises it, with the progress.
+    Migration,
+    /// An index or a rewrite of `quorate-tables` cannot be completed. The alarm names the rows to correct.
+    MigrationFailed,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -91,7 +95,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 26] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -115,6 +119,8 @@ impl AlarmKind {
         Self::ApplyStalls,
         Self::FallsBehind,
         Self::NoMemory,
+        Self::Migration,
+        Self::MigrationFailed,
         Self::Other,
     ];
 }

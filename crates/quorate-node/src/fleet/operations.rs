@@ -11,6 +11,7 @@
 //! | [`observe`] | `Surveys`, `Readiness`, `HealthAlarm` | status, readiness, alarms and metrics |
 //! | [`verify`] | `GroupVerifier` | lets the node compare and refill replicas |
 //! | [`repair`] | `Repair` | replaces damaged replicas |
+//! | [`migrations`] | `MigrationTask` | fills the indexes of groups, in steps |
 //! | [`timers`] | `TimerTask` | wakes the groups whose timers are due |
 //! | [`relay`] | | requests of the application between members |
 //! | [`replay`] | | replays the logs of a stopped node |
@@ -29,6 +30,7 @@ pub(crate) mod backup;
 pub(crate) mod backup_writer;
 pub(crate) mod balance;
 pub(crate) mod groups;
+pub(crate) mod migrations;
 pub(crate) mod observe;
 pub(crate) mod queries;
 pub(crate) mod query_server;

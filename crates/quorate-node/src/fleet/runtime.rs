@@ -15,6 +15,7 @@
 //! | `links.rs`, `links/`, `framed.rs` | the streams to other nodes, which all groups share |
 //! | `snapshot_files.rs`, `transfers.rs` | snapshots on the disk, and on their way to a peer |
 //! | `timer_queue.rs` | the application's timers, for the groups that this node leads |
+//! | `migrating.rs` | those of these groups whose states have a migration |
 //! | `leader_changes.rs` | reports why groups change their leaders |
 //! | `reclaim.rs` | returns the disk space of deleted data |
 //! | `skip.rs` | blanks the entries that an operator has given up |
@@ -88,6 +89,7 @@ pub(crate) mod driver;
 pub(crate) mod framed;
 pub(crate) mod leader_changes;
 pub(crate) mod links;
+pub(crate) mod migrating;
 #[cfg(feature = "testing")]
 pub(crate) mod probe;
 pub(crate) mod reclaim;

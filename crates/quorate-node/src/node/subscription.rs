@@ -2,7 +2,7 @@
 //! [`Node::subscribe`](crate::Node::subscribe), and call [`Subscription::next`]; no task of the node drives it.
 //!
 //! A subscription is only a cursor, a log index, and buffers nothing. If an installed snapshot skips past the cursor, the subscriber
-//! gets an error instead of a gap.
+//! gets the events that the state has stored, or an error instead of a gap.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use crate::lifecycle::Lifecycle;
-use crate::state::application::feed::FeedError;
+use crate::state::application::feed::{EventBatch, FeedError, FeedOffer};
 use crate::state::checks::audit::Audited as _;
 use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 
-/// Returns the next events of the present state after an index and up to another, and the index up to which they are complete.
-pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64), FeedError> + Send + Sync>;
+/// Returns the next events of the present state after an index and up to another. `None` while a command holds the state.
+pub(crate) type Batches<E> = Box<dyn Fn(u64, u64) -> Result<Option<FeedOffer<E>>, FeedError> + Send + Sync>;
 
 /// How far the feeds of a state are: that of the main group, or of a replica in a fleet.
 pub(crate) trait FeedProgress: Send + Sync {
@@ -57,15 +57,7 @@ impl<E> Subscription<E> {
     /// [`FeedError`], which says how to continue.
     pub async fn next(&mut self) -> Result<Vec<(u64, E)>, FeedError> {
         loop {
-            // Later events may belong to a command that is still running, or to a transaction that will fail.
-            let applied = self.state.last_index()?;
-            let batch = (self.batches)(self.after, applied);
-            // Read this after the batch, because a snapshot may have replaced the state just before the batch was taken.
-            let loaded = self.state.complete_after();
-            if self.after < loaded {
-                return Err(FeedError::Missed { after: self.after, oldest: loaded });
-            }
-            let (events, reached) = batch?;
+            let (events, reached) = self.batch().await?;
             self.after = reached;
             if !events.is_empty() {
                 return Ok(events);
@@ -81,6 +73,34 @@ impl<E> Subscription<E> {
     /// The index up to which all events have been returned. A subscription after it continues this one, on any member.
     pub fn position(&self) -> u64 {
         self.after
+    }
+
+    async fn batch(&self) -> Result<EventBatch<E>, FeedError> {
+        let after = self.after;
+        // Later events may belong to a command that is still running, or to a transaction that will fail.
+        let applied = self.state.last_index()?;
+        let (oldest_in_memory, archive) = {
+            let Some(FeedOffer { recent, archive }) = (self.batches)(after, applied)? else {
+                return Ok((Vec::new(), after));
+            };
+            // Read this after the batch, because a snapshot may have replaced the state just before the batch was taken.
+            let loaded = self.state.complete_after();
+            match recent {
+                Err(FeedError::Missed { oldest, .. }) => (oldest.max(loaded), archive),
+                Ok(_) if after < loaded => (loaded, archive),
+                recent => return recent,
+            }
+        };
+
+        let Some(archive) = archive else {
+            return Err(FeedError::Missed { after, oldest: oldest_in_memory });
+        };
+        match archive(after, applied).await {
+            Err(FeedError::Missed { oldest, .. }) => {
+                Err(FeedError::Missed { after, oldest: oldest.min(oldest_in_memory) })
+            }
+            stored => stored,
+        }
     }
 }
 

@@ -80,6 +80,7 @@ pub(crate) fn alarms(group: &MainGroup, metrics: &RaftMetrics<NodeConfig>) -> Ve
         raise(AlarmKind::Certificate, text);
     }
     membership_alarms(group, metrics, &mut raise);
+    alarms.extend(group.migrator.alarm());
     alarms.extend(group.checks.alarms());
     alarms.extend(limits(group).into_iter().filter_map(LimitUsage::alarm));
     alarms

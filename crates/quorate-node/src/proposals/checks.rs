@@ -13,6 +13,7 @@ use crate::api::member::{Member, NodeId};
 use crate::cluster::messages::Redirect;
 use crate::cluster::readers::ReaderCheck;
 use crate::proposals::{Checked, Proposals, part_len};
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::LogCommand;
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::checks::divergences::MAIN;
@@ -38,13 +39,20 @@ impl Proposals {
         self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
     }
 
-    /// The leader's checks. A redirect applies to all commands, so that none overtakes another.
+    /// The leader's checks, and its mark. A redirect applies to all commands, so that none overtakes another.
     pub(super) fn check_here(&self, commands: &mut [Checked]) -> Result<(), Redirect> {
         if !self.local.state().divergences.serves(MAIN) {
             return Err(self.leadership.redirect("its state differs from that of the majority"));
         }
         if self.local.state().is_halted() {
             return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
+        }
+
+        // The first leader of a new cluster writes its version at once. A refusal before that entry would not be rolled back.
+        let state = self.local.state();
+        if state.application.schema_version().is_some() && state.cluster_version() < ClusterVersion::BASELINE
+        {
+            return Err(self.leadership.redirect("it has not applied the cluster version yet"));
         }
 
         if commands.iter().flatten().any(|command| command.version > 0) {
@@ -59,7 +67,35 @@ impl Proposals {
         }
 
         check_each(commands, |command| self.check_placement(command));
+
+        if let Some(version) = self.marked_version() {
+            for command in commands.iter_mut().flatten().filter(|command| command.metadata().is_none()) {
+                command.mark(version);
+            }
+        }
         Ok(())
+    }
+
+    /// The version with which new commands are [marked](LogCommand::mark). `None` while a member may not read the mark.
+    ///
+    /// The applied members suffice, also on a node that lags: no node joins with a lower version than all members have.
+    pub(crate) fn marked_version(&self) -> Option<u32> {
+        let state = self.local.state();
+        if state.cluster_version() < ClusterVersion::V6 {
+            return None;
+        }
+        let own = state.application.schema_version().unwrap_or(0);
+        if own == 0 {
+            return Some(0);
+        }
+        Some(
+            state
+                .members()
+                .membership
+                .nodes()
+                .filter_map(|(_, member)| member.command_version)
+                .fold(own, u32::min),
+        )
     }
 
     /// Rejects a command for the catalog of a fleet that conflicts with a change of the members.

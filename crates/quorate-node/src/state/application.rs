@@ -8,6 +8,7 @@
 //! | states as bytes | `serde_snapshot`, `stream` |
 //! | checksums and shapes of values | `digest`, `fingerprint`, `layout` |
 //! | events for subscribers | `feed`, `evicted_keys` |
+//! | work on stored data, in steps | `migration` |
 
 pub(crate) mod cluster_version;
 pub(crate) mod command;
@@ -20,6 +21,7 @@ pub(crate) mod evicted_keys;
 pub(crate) mod feed;
 pub(crate) mod fingerprint;
 pub(crate) mod layout;
+pub(crate) mod migration;
 pub(crate) mod response;
 pub(crate) mod serde_snapshot;
 pub(crate) mod state_machine;

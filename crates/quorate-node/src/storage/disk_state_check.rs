@@ -76,7 +76,8 @@ fn check(
     let (plain, mut moved, mut log) = (opened("plain")?, opened("0")?, Vec::new());
     for (index, command) in (1_u64..).zip(commands) {
         let (failed, time) = (|cause: String| format!("command {index}: {cause}"), time_of(index));
-        let due = plain.on_disk.store.next_wake().map_err(|error| failed(error.to_string()))?;
+        let due =
+            plain.on_disk.store.ask(|store| store.next_wake()).map_err(|error| failed(error.to_string()))?;
         let wake = due.filter(|due| *due <= time).map(|_| LogCommand::wake(0));
         let first = log.len();
         for mut command in wake.into_iter().chain([command.map_err(failed)?]) {

@@ -223,6 +223,8 @@ impl TracedCommand {
     fn shown<S: StateMachine>(&self) -> String {
         let command = if self.command.is_wake() {
             "a timer".to_owned()
+        } else if self.command.migration_step().is_some() {
+            "a step of a migration".to_owned()
         } else {
             json(self.command.decode::<S::Command>())
         };

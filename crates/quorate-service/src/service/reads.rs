@@ -252,6 +252,7 @@ impl From<FeedError> for ApiError {
             FeedError::Missed { .. } => dropped(error),
             FeedError::Diverged => Self::unavailable("diverged", error),
             FeedError::LogOnly => Self::unavailable("log_only", error),
+            FeedError::Unreadable { .. } => Self::unavailable("io", error),
             FeedError::ReplicaEnded => Self::unavailable("lagging", error),
             _ => Self::unavailable("stopped", error),
         }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use quorate_node::fleet::{GroupId, Limits, Slot, StorageEngine};
 use quorate_node::{Batch, Disk, DiskStateMachine, Failed, Feed, StateMachine};
 use quorate_service::{FleetService, Service};
-use quorate_tables::{AnyTable, Error, HasTables, Rejection, Table, TableMachine, Tables, Transaction};
+use quorate_tables::{
+    Abort, AnyTable, HasTables, Outcome, Rejection, Table, TableMachine, Tables, Transaction,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -178,12 +180,21 @@ impl<R: Row> HasTables for InTables<R> {
     const TABLES: &'static [&'static dyn AnyTable] = &[&BOOKS, &Self::BOOKINGS];
 }
 
+impl Outcome for Receipt {
+    type Reply = Self;
+    type Refusal = Self;
+
+    fn of(result: Result<Self, Self>) -> Self {
+        result.unwrap_or_else(|refusal| refusal)
+    }
+}
+
 impl<R: Row> TableMachine for InTables<R> {
     type Command = Command<R>;
     type Response = Receipt;
     type Event = Option<f64>;
 
-    fn apply(tx: &mut Transaction<Self>, mut command: Command<R>) -> Result<Receipt, Error> {
+    fn apply(tx: &mut Transaction<Self>, mut command: Command<R>) -> Result<Receipt, Abort<Receipt>> {
         if let Command::Book(rows) = &mut command
             && let Some(last) = std::mem::take(rows).pop()
         {

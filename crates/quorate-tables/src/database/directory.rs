@@ -52,7 +52,7 @@ pub(super) struct SlotRecord {
 /// Sizes of a slot, in bytes.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Sizes {
-    /// The names and values of the data.
+    /// The names and values of the data and its indexes.
     pub(super) data: u64,
     /// All rows, in files without outdated data and without the index.
     pub(super) stored: u64,

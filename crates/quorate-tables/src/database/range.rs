@@ -40,6 +40,11 @@ impl SlotRows {
         Self { rest: keys, front: None, back: None, tombstones: 0, view }
     }
 
+    /// The view as it was when the range was opened.
+    pub(crate) fn view(&self) -> &SlotView {
+        &self.view
+    }
+
     /// Leaves out the rows before this name, or backwards those from it on.
     pub(crate) fn skip_to(&mut self, section: Section, name: &[u8], direction: Direction) {
         let key = bound(section, name);

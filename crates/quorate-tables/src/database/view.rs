@@ -67,7 +67,7 @@ impl SlotView {
             total.saturating_sub(size(previous.as_deref())).saturating_add(size(value.as_deref()))
         };
         self.sizes.stored = resized(self.sizes.stored, key.len() + ROW_BYTES);
-        if section == Section::Data {
+        if matches!(section, Section::Data | Section::Indexes) {
             self.sizes.data = resized(self.sizes.data, name.len());
         }
 
@@ -89,8 +89,13 @@ impl SlotView {
         SlotRows::new(self.clone(), bound(section, start)..end)
     }
 
+    /// As [`Database::bytes`], with its own changes.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.sizes.data
+    }
+
     /// Size of its own changes in memory, in bytes.
-    pub(super) fn changed_bytes(&self) -> usize {
+    pub(crate) fn changed_bytes(&self) -> usize {
         self.own.bytes
     }
 

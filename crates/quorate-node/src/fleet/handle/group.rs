@@ -176,8 +176,7 @@ impl<S: StateMachine> Group<S> {
             if !divergences.serves(key) {
                 return Err(FeedError::Diverged);
             }
-            // While a command holds the lock, the subscription waits as if there were no events.
-            state.try_read().map_or(Ok((Vec::new(), after)), |state| feed(&state).batch(after, last))
+            Ok(state.try_read().ok().map(|state| feed(&state).offer(after, last)))
         });
         Ok(Subscription::new(batches, machine, local.lifecycle().clone(), after))
     }

@@ -24,6 +24,7 @@ use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::catalog::placements::{CatalogPlacements, Starting};
 use crate::fleet::model::types::Limits;
 use crate::fleet::operations::balance::task::Balancer;
+use crate::fleet::operations::migrations::MigrationTask;
 use crate::fleet::operations::observe::alarms::{HealthAlarm, watch_limits};
 use crate::fleet::operations::observe::ready::Readiness;
 use crate::fleet::operations::query_server::QueryServer;
@@ -136,6 +137,7 @@ fn spawn_background_work(client: &TimedClient, starting: watch::Sender<Starting>
     QueryServer::spawn(client);
     GroupVerifier::register(client);
     TimerTask::spawn(client);
+    MigrationTask::spawn(client);
     HealthAlarm::spawn(client);
     watch_limits(client);
     Readiness::spawn(client, starting);
@@ -201,6 +203,7 @@ fn new_setup(
         new_state: storage.new_state.clone(),
         clocks,
         timers: Arc::default(),
+        migrating: Arc::default(),
         deduplication: Default::default(),
         queued_bytes_max: MemoryShare::one_in(16).bytes_u64(64 << 20),
         command_types: state.command_types().cloned(),

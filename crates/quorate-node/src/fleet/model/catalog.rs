@@ -514,6 +514,7 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
     /// In JSON, the commands of an application that is not a fleet fail to decode. Postcard might misread them as catalog commands.
     const FORMAT: Format = Format::Json;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
+    const SCHEMA_VERSION: Option<u32> = S::SCHEMA_VERSION;
 
     /// Command versions are those of `S`. Nodes report the catalog's own [`VERSION`] separately, in their status.
     fn command_version(_change: &CatalogCommand) -> u32 {

@@ -118,13 +118,7 @@ impl TimerTask {
         };
         self.preparer.check_readers(&command)?;
         self.preparer.prepare(&mut command, self.within).await?;
-
-        let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
-        let call = LeaderCall::Propose { proposal, frees_space: true };
-        let (caller, outcome) = oneshot::channel();
-        // If the driver has ended, the outcome fails.
-        drop(self.requests.send(DriverRequest::Call { to, call, is_relayed: false, caller }).await);
-        Ok(matches!(timeout(self.within, outcome).await, Ok(Ok(CallOutcome::Response(_)))))
+        Ok(propose_unadmitted(&self.requests, to, command, true, self.within).await)
     }
 
     async fn pause_after(&self, error: &GroupError) {
@@ -133,4 +127,20 @@ impl TimerTask {
         }
         sleep(PAUSE_FAILED).await;
     }
+}
+
+/// Proposes an entry without a session to a local replica. Returns false if that has not applied it.
+pub(super) async fn propose_unadmitted(
+    requests: &mpsc::Sender<DriverRequest>,
+    to: ReplicaId,
+    command: LogCommand,
+    frees_space: bool,
+    within: Duration,
+) -> bool {
+    let proposal = GroupProposal { node: 0, start: 0, number: 0, floor: 0, command }.encode();
+    let call = LeaderCall::Propose { proposal, frees_space };
+    let (caller, outcome) = oneshot::channel();
+    // If the driver has ended, the outcome fails.
+    drop(requests.send(DriverRequest::Call { to, call, is_relayed: false, caller }).await);
+    matches!(timeout(within, outcome).await, Ok(Ok(CallOutcome::Response(_))))
 }

@@ -26,6 +26,7 @@ use crate::fleet::model::catalog::Catalog;
 use crate::fleet::model::entry::{GroupMembership, Key, LeaderId, LogId, ReplicaId};
 use crate::fleet::model::types::{Counters, GroupId, Limits};
 use crate::fleet::model::wire::{CallOutcome, ReplicaResponse};
+use crate::fleet::runtime::migrating::MigratingReplicas;
 use crate::fleet::runtime::timer_queue::TimerQueue;
 use crate::fleet::store::deduplication::NodeUsage;
 use crate::fleet::store::engine::slots::Slots;
@@ -67,6 +68,7 @@ pub(crate) struct Setup {
     pub(crate) new_state: NewState,
     pub(crate) clocks: Clocks,
     pub(crate) timers: Arc<TimerQueue>,
+    pub(crate) migrating: Arc<MigratingReplicas>,
     pub(crate) deduplication: NodeUsage,
     /// Maximum bytes that wait for the disk before leaders accept no more commands.
     pub(crate) queued_bytes_max: u64,

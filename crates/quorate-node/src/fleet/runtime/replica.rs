@@ -234,6 +234,8 @@ impl GroupReplica {
 
         let next_wake = if self.leads() { self.machine.next_timer(context.key_retention) } else { None };
         self.leading.set_next_wake(&context.setup.timers, self.replica_id(), next_wake);
+        let migrating = (self.leads() && self.machine.has_migration()).then_some(&self.machine);
+        self.leading.set_migrating(&context.setup.migrating, self.replica_id(), migrating);
         // A log that was read for a peer can be purged now.
         if self.core.ready().write {
             context.ready.push(self.key());
@@ -387,7 +389,7 @@ impl GroupReplica {
 
     /// Tells the followers and all waiting callers that this replica does not lead any more.
     fn end_leadership(&mut self, context: &mut DriverContext) {
-        self.leading.end(&mut context.links, &context.setup.timers, self.replica_id());
+        self.leading.end(&mut context.links, &context.setup, self.replica_id());
         self.proposers.abandon(&mut context.links, &mut context.window);
         self.reads.abandon(&mut context.links);
     }

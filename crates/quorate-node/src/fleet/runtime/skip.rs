@@ -37,6 +37,9 @@ pub(crate) fn with_remedy(
         Some(command) if command.is_wake() => {
             error.advise("correct the program, because a skipped timer would fire again")
         }
+        Some(command) if command.migration_step().is_some() => {
+            error.advise("correct the program, because a skipped step of a migration would be repeated")
+        }
         // The command of a newer program needs an upgrade: the other replicas have applied it.
         Some(command) if command.version <= state.application().command_version() => error.advise(
             format_args!("use a program that applies it, or give it up with {}", remedy(group, index)),

@@ -68,7 +68,7 @@ impl NewState {
 }
 
 pub(crate) struct ReplicaState {
-    group: GroupId,
+    pub(crate) group: GroupId,
     application: Arc<dyn UntypedStateMachine>,
     command_types: Option<Arc<CommandTypes>>,
     pub(crate) typed: AnyState,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate::sessions::RequestId;
 use quorate_codec::json::{self, Source};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::member::NodeId;
 use crate::state::application::compression::{compress, expand};
@@ -20,7 +20,7 @@ use crate::state::application::state_machine::StateMachine;
 
 /// The version of an envelope whose payload is only the command. It is independent of the application's command version.
 ///
-/// The node's own entries use 5, 6 and 9 (`state/records/replicated_metadata.rs`), and 128 to 130
+/// The node's own entries use 5, 6 and 9 (`state/records/replicated_metadata.rs`), 13 (`migration.rs`), and 128 to 130
 /// (`state/records/settings.rs`). 7 is not in use.
 pub(crate) const ENVELOPE: u8 = 3;
 /// The oldest version that this program reads. Its commands have no request.
@@ -36,6 +36,8 @@ pub(crate) const ENVELOPE_DIGESTED: u8 = 10;
 pub(crate) const ENVELOPE_STAMPED_DIGESTED: u8 = 11;
 /// As [`ENVELOPE_KEYED`], with the terms of the key after the timestamp. From cluster version 6.
 pub(crate) const ENVELOPE_KEYED_WITH_TERMS: u8 = 12;
+/// Added to the version of the envelope of a [marked](LogCommand::mark) command. From cluster version 6.
+const ENVELOPE_MARK: u8 = 64;
 /// The size of the digest of a request, in bytes.
 const DIGEST_BYTES: usize = 8;
 /// The size of the terms of a key, in bytes.
@@ -174,14 +176,26 @@ impl Format {
 }
 
 /// A command of the application in its envelope, as stored in the log and sent to other nodes.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct LogCommand<P = Bytes> {
     pub(crate) envelope: u8,
+    /// See [`mark`](LogCommand::mark).
+    pub(crate) is_marked: bool,
     pub(crate) request: Option<CallerRequest>,
     pub(crate) format: Encoding,
     /// The oldest command version with which a program reads the payload.
     pub(crate) version: u32,
     pub(crate) payload: P,
+}
+
+/// The stored form of a [`LogCommand`], whose mark is a part of its envelope.
+#[derive(Serialize, Deserialize)]
+struct StoredCommand<P> {
+    envelope: u8,
+    request: Option<CallerRequest>,
+    format: Encoding,
+    version: u32,
+    payload: P,
 }
 
 /// The request of a caller. The log may hold several copies of its command, and only the first is applied.
@@ -230,7 +244,24 @@ impl LogCommand {
 
     /// Puts a command into an envelope. It must be encoded in postcard.
     pub fn new(payload: Bytes) -> Self {
-        Self { envelope: ENVELOPE, request: None, format: Encoding::Postcard, version: 0, payload }
+        Self {
+            envelope: ENVELOPE,
+            is_marked: false,
+            request: None,
+            format: Encoding::Postcard,
+            version: 0,
+            payload,
+        }
+    }
+
+    /// Records that the cluster has version 6, and that all members know this schema version.
+    ///
+    /// From its first marked command on, a state on tables rolls refusals back, stores events, and keeps up the indexes of that schema
+    /// version. The cluster version itself could not decide that: a group does not know it, and a replay meets old entries after a raise.
+    /// The commands of other states are marked too, because a program on tables may later replay them.
+    pub(crate) fn mark(&mut self, schema_version: u32) {
+        self.is_marked = true;
+        self.version = self.version.max(schema_version);
     }
 
     /// The same in an envelope of the oldest version, whose `request` is always `None`.
@@ -301,6 +332,23 @@ impl LogCommand {
             ),
         })?;
         unpanicked(|| self.format.decode(payload)).unwrap_or_else(Err)
+    }
+}
+
+impl<P: Serialize> Serialize for LogCommand<P> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { envelope, is_marked, request, format, version, ref payload } = *self;
+        let envelope = if is_marked { envelope | ENVELOPE_MARK } else { envelope };
+        StoredCommand { envelope, request, format, version, payload }.serialize(serializer)
+    }
+}
+
+impl<'de, P: Deserialize<'de>> Deserialize<'de> for LogCommand<P> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let StoredCommand { envelope, request, format, version, payload } =
+            StoredCommand::deserialize(deserializer)?;
+        let is_marked = envelope & ENVELOPE_MARK != 0;
+        Ok(Self { envelope: envelope & !ENVELOPE_MARK, is_marked, request, format, version, payload })
     }
 }
 

@@ -19,6 +19,7 @@ use crate::state::application::command::{Format, LogCommand, SessionReply};
 use crate::state::application::digest::{BY_NAME, write_digest};
 use crate::state::application::erased::{ApplyPoint, answer};
 use crate::state::application::error::StateError;
+use crate::state::application::migration::{Migration, MigrationStep};
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 
 /// Any error. `?` turns the errors of a storage engine into it.
@@ -200,6 +201,22 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         Ok(read())
     }
 
+    /// For `quorate-tables`: the greatest [`AppliedEntry::schema_version`] that changes the state. At most `COMMAND_VERSION`.
+    #[doc(hidden)]
+    const SCHEMA_VERSION: Option<u32> = None;
+
+    /// The work that this program has left to do on the data. Is called after each batch, and may run beside the next one.
+    #[doc(hidden)]
+    fn migration(&self) -> Result<Option<Migration>, Failed> {
+        Ok(None)
+    }
+
+    /// The next step of that work. May run beside [`apply`](Self::apply).
+    #[doc(hidden)]
+    fn migration_step(&self) -> Result<MigrationStep, Failed> {
+        Err("this state has no migration".into())
+    }
+
     /// Whether the storage engine can use the files of a simulated host, where the faults of a test cluster reach it.
     #[doc(hidden)]
     const USES_HOST_FILES: bool = false;
@@ -277,6 +294,19 @@ pub(crate) type ApplyCommand<'a> =
 /// Applies the commands of a batch, and returns its Raft metadata.
 pub(crate) type Run<'a> = Box<dyn FnOnce(ApplyCommand<'_>) -> Result<RaftMetadataChanges, Failed> + 'a>;
 
+/// A log entry of a [`Batch`], without its command.
+#[derive(Debug, Clone, Copy)]
+pub struct AppliedEntry {
+    /// Its log index.
+    pub index: u64,
+    /// The cluster time up to this entry.
+    pub time: Time,
+    /// The version that all members knew when it was proposed. `None` before cluster version 6.
+    pub schema_version: Option<u32>,
+    /// Set if it is neither a command nor a timer.
+    pub migration_step: Option<MigrationStep>,
+}
+
 /// Commands to apply in one transaction, from [`DiskStateMachine::apply`].
 #[must_use = "the commands must be run, and the Raft metadata stored"]
 pub struct Batch<'a, S> {
@@ -302,7 +332,7 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut apply: impl FnMut(u64, S::Command) -> Result<S::Response, Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         const { assert!(!S::USES_TIME, "a state with `USES_TIME` must call `Batch::run_with_time`") };
-        self.run_steps(|index, _, command| command.map(|command| apply(index, command)).transpose())
+        self.run_steps(|entry, command| command.map(|command| apply(entry.index, command)).transpose())
     }
 
     /// As [`run`](Self::run), for a state that [uses time](DiskStateMachine::USES_TIME). Calls `apply` for commands, and `wake` for
@@ -318,23 +348,27 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
         mut wake: impl FnMut(&mut T, u64, Time) -> Result<(), Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         const { assert!(S::USES_TIME, "set `DiskStateMachine::USES_TIME` to true, or call `Batch::run`") };
-        self.run_steps(|index, time, command| match command {
+        self.run_steps(|AppliedEntry { index, time, .. }, command| match command {
             Some(command) => apply(transaction, index, time, command).map(Some),
             None => wake(transaction, index, time).map(|()| None),
         })
     }
 
-    /// Calls `step` with the index, the time, and the command or `None` for a timer. For code that is generic over `USES_TIME`.
+    /// Calls `step` with each entry, and its command if it has one. For code that is generic over `USES_TIME`.
     #[doc(hidden)]
     pub fn run_steps(
         self,
-        mut step: impl FnMut(u64, Time, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
+        mut step: impl FnMut(AppliedEntry, Option<S::Command>) -> Result<Option<S::Response>, Failed>,
     ) -> Result<RaftMetadataChanges, Failed> {
         (self.run)(&mut |at, command, is_awaited| {
-            let time = at.time.unwrap_or_default();
-            let apply = |command| {
-                step(at.index, time, command).map_err(|error| StateError::of_engine(io_error(error)))
+            let entry = AppliedEntry {
+                index: at.index,
+                time: at.time.unwrap_or_default(),
+                schema_version: command.is_marked.then_some(command.version),
+                migration_step: command.migration_step(),
             };
+            let apply =
+                |command| step(entry, command).map_err(|error| StateError::of_engine(io_error(error)));
             answer::<Disk<S>>(command, is_awaited, apply)
         })
     }
@@ -457,6 +491,7 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
     const IS_VERSIONED: bool = S::IS_VERSIONED;
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
     const WAKE_VERSION: u32 = S::WAKE_VERSION;
+    const SCHEMA_VERSION: Option<u32> = S::SCHEMA_VERSION;
 
     fn uses_time(&mut self) -> bool {
         S::USES_TIME

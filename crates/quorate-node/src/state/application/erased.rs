@@ -41,6 +41,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
     /// The newest command version that the state machine can read.
     fn command_version(&self) -> u32;
 
+    /// See [`StateMachine::SCHEMA_VERSION`].
+    fn schema_version(&self) -> Option<u32> {
+        None
+    }
+
     /// Checks that the state machine can read a command.
     ///
     /// # Errors
@@ -298,6 +303,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
         S::COMMAND_VERSION
     }
 
+    fn schema_version(&self) -> Option<u32> {
+        S::SCHEMA_VERSION
+    }
+
     fn check(&self, command: &LogCommand) -> Result<(), String> {
         command.decode::<S::Command>().map(drop)
     }
@@ -460,8 +469,8 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
     }
 }
 
-/// Decodes a command, applies it with `apply`, and encodes the response if it `is_awaited`. For an entry that wakes the state,
-/// `apply` gets no command, and returns no response.
+/// Decodes a command, applies it with `apply`, and encodes the response if it `is_awaited`. For an entry that wakes or migrates the
+/// state, `apply` gets no command, and returns no response.
 ///
 /// # Errors
 ///
@@ -471,7 +480,8 @@ pub(crate) fn answer<S: StateMachine>(
     is_awaited: bool,
     apply: impl FnOnce(Option<S::Command>) -> Result<Option<S::Response>, StateError>,
 ) -> Result<SessionReply, StateError> {
-    let decoded = if command.is_wake() { None } else { Some(command.decode().map_err(unreadable_command)?) };
+    let is_own = command.is_wake() || S::SCHEMA_VERSION.is_some() && command.migration_step().is_some();
+    let decoded = if is_own { None } else { Some(command.decode().map_err(unreadable_command)?) };
     let requested = command.digested().map(|(digest, _)| digest);
     let defaults = defaults_hash(command);
     let of_command = decoded.as_ref().map_or(0, |decoded| signature(decoded, defaults));

@@ -10,8 +10,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::{fmt, mem};
 
+use futures_util::future::BoxFuture;
 use quorate::rt::nonpoison::Mutex;
 use quorate::watch;
+use quorate_host::Host;
 use quorate_host::memory::MemoryShare;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -64,6 +66,19 @@ const BACKLOG_PARTS: usize = 4;
 /// # }
 /// ```
 pub struct Feed<E>(Arc<Mutex<RecentEvents<E>>>);
+
+/// Events with their indexes, and the index up to which they are complete.
+pub(crate) type EventBatch<E> = (Vec<(u64, E)>, u64);
+
+/// Reads the next stored events after an index, and up to another.
+pub(crate) type EventArchive<E> =
+    Arc<dyn Fn(u64, u64) -> BoxFuture<'static, Result<EventBatch<E>, FeedError>> + Send + Sync>;
+
+/// What a feed offers a subscription.
+pub(crate) struct FeedOffer<E> {
+    pub(crate) recent: Result<EventBatch<E>, FeedError>,
+    pub(crate) archive: Option<EventArchive<E>>,
+}
 
 /// An event with a key, for [`Feed::push_all`].
 #[derive(Debug, Clone)]
@@ -119,6 +134,12 @@ pub enum FeedError {
         "the replica has left this node: read the group again on one of its nodes, and continue from the index of that state"
     )]
     ReplicaEnded,
+    /// The member has stored the events, but its disk fails, or its program cannot decode them.
+    #[error("this member cannot read its stored events: {cause}")]
+    Unreadable {
+        /// What has failed, and the remedy.
+        cause: String,
+    },
 }
 
 struct RecentEvents<E> {
@@ -138,6 +159,7 @@ struct RecentEvents<E> {
     backlogged: (usize, usize),
     last_reader: u64,
     is_closed: bool,
+    archive: Option<EventArchive<E>>,
 }
 
 /// The events with one prefix that have left the shared buffer, and that a reader still needs.
@@ -151,6 +173,26 @@ struct Backlog<E> {
 }
 
 impl<E> Feed<E> {
+    /// A feed whose subscriptions call `read` for the events that are not in memory. It gets the index after which to begin, and the last
+    /// one to include. It returns some events, and the index up to which they are complete. It may block.
+    #[doc(hidden)]
+    pub fn with_archive(
+        read: impl Fn(u64, u64) -> Result<(Vec<(u64, E)>, u64), FeedError> + Clone + Send + Sync + 'static,
+    ) -> Self
+    where
+        E: Send + 'static,
+    {
+        let feed = Self::default();
+        feed.0.lock().archive = Some(Arc::new(move |after, last| {
+            let read = read.clone();
+            Box::pin(async move {
+                let batch = Host::default().blocking(move || read(after, last)).await;
+                batch.map_err(|error| FeedError::Unreadable { cause: error.to_string() })?
+            })
+        }));
+        feed
+    }
+
     /// Adds an event of the log entry at `index`, and drops the oldest ones beyond the limits.
     pub fn push(&self, index: u64, event: E)
     where
@@ -207,12 +249,13 @@ impl<E> Feed<E> {
         FeedReader { recent: self.0.clone(), prefix, id, after, waiting: None }
     }
 
-    /// The next batch of the events after an index, up to the index `last`, and the index up to which it is complete.
-    pub(crate) fn batch(&self, after: u64, last: u64) -> Result<(Vec<(u64, E)>, u64), FeedError>
+    /// The next batch of the events after an index, up to the index `last`.
+    pub(crate) fn offer(&self, after: u64, last: u64) -> FeedOffer<E>
     where
         E: Clone,
     {
-        self.0.lock().batch("", after, last)
+        let recent = self.0.lock();
+        FeedOffer { recent: recent.batch("", after, last), archive: recent.archive.clone() }
     }
 }
 
@@ -421,6 +464,7 @@ impl<E> Default for Feed<E> {
             backlogged: (0, 0),
             last_reader: 0,
             is_closed: false,
+            archive: None,
         })))
     }
 }
@@ -507,9 +551,9 @@ mod tests {
         feed.push_all(3, items(&["a", "b"], BATCH_BYTES));
         feed.push_all(5, items(&["c"], 1));
         assert_eq!(next(&mut waiting), Some(Ok(vec![(3, "b")])));
-        assert_eq!(feed.batch(0, 9), Ok((vec![(3, "a"), (3, "b")], 3)));
-        assert_eq!(feed.batch(3, 4), Ok((vec![], 4)));
-        assert_eq!(feed.batch(4, 9), Ok((vec![(5, "c")], 9)));
+        assert_eq!(feed.offer(0, 9).recent, Ok((vec![(3, "a"), (3, "b")], 3)));
+        assert_eq!(feed.offer(3, 4).recent, Ok((vec![], 4)));
+        assert_eq!(feed.offer(4, 9).recent, Ok((vec![(5, "c")], 9)));
     }
 
     #[test]
@@ -537,7 +581,7 @@ mod tests {
         feed.push_all(2, items(&["a"], 1));
         assert_eq!(next(&mut slow), Some(Err(FeedError::Missed { after: 0, oldest: 1 })));
         feed.push_all(3, items(&["b"], 100));
-        assert_eq!(feed.batch(1, 3), Err(FeedError::Missed { after: 1, oldest: 2 }));
+        assert_eq!(feed.offer(1, 3).recent, Err(FeedError::Missed { after: 1, oldest: 2 }));
         feed.push_all(4, items(&["x"], 1));
         drop(feed);
         assert_eq!(next(&mut idle), Some(Ok(vec![(4, "x")])));
@@ -578,6 +622,6 @@ mod tests {
             feed: Feed<u8>,
         }
         let later: Later = serde_json::from_str("{}").unwrap();
-        assert_eq!(later.feed.batch(0, 1), Ok((vec![], 1)));
+        assert_eq!(later.feed.offer(0, 1).recent, Ok((vec![], 1)));
     }
 }

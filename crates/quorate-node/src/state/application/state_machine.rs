@@ -246,6 +246,10 @@ pub trait StateMachine: Snapshot {
     /// The oldest command version whose program does the same in [`wake`](Self::wake). Timers wait until all members have it.
     const WAKE_VERSION: u32 = 0;
 
+    /// As [`DiskStateMachine::SCHEMA_VERSION`](crate::DiskStateMachine::SCHEMA_VERSION).
+    #[doc(hidden)]
+    const SCHEMA_VERSION: Option<u32> = None;
+
     /// Whether the state has a clock. For [`Disk`](crate::Disk), which gets the time in another way.
     #[doc(hidden)]
     fn uses_time(&mut self) -> bool {

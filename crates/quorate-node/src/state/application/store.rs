@@ -13,6 +13,7 @@ use crate::state::application::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, RaftMetadataChanges, Run, io_error,
 };
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine};
+use crate::state::application::migration::{Migration, MigrationStep};
 
 /// Opens the states of an application, behind an interface of bytes.
 pub(crate) trait UntypedStoreOpener: Send + Sync + 'static {
@@ -37,6 +38,12 @@ pub(crate) trait StateStore: Send + Sync {
 
     /// See [`DiskStateMachine::next_wake`].
     fn next_wake(&self) -> Result<Option<Time>, Failed>;
+
+    /// See [`DiskStateMachine::migration`].
+    fn migration(&self) -> Result<Option<Migration>, Failed>;
+
+    /// See [`DiskStateMachine::migration_step`].
+    fn migration_step(&self) -> Result<MigrationStep, Failed>;
 
     /// See [`DiskStateMachine::notes`].
     fn raft_metadata(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed>;
@@ -122,6 +129,14 @@ impl<S: DiskStateMachine> StateStore for TypedStore<S> {
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         S::next_wake(&self.state)
+    }
+
+    fn migration(&self) -> Result<Option<Migration>, Failed> {
+        self.state.migration()
+    }
+
+    fn migration_step(&self) -> Result<MigrationStep, Failed> {
+        self.state.migration_step()
     }
 
     fn sync(&self) -> Result<(), Failed> {

@@ -38,8 +38,9 @@ impl<L: RaftCommittedLeaderId> NodeEntry<L> {
         else {
             return None;
         };
-        let LogCommand { envelope, request, format, version, payload } = command;
-        let command = LogCommand { envelope, request, format, version, payload: bytes.slice_ref(payload) };
+        let LogCommand { envelope, is_marked, request, format, version, payload } = command;
+        let payload = bytes.slice_ref(payload);
+        let command = LogCommand { envelope, is_marked, request, format, version, payload };
         Some(Self { bytes: Some(bytes.clone()), ..Self::new(log_id, EntryPayload::Normal(command)) })
     }
 

@@ -26,8 +26,9 @@ use self::log_only::LogOnly;
 use self::memory::MemoryState;
 use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand, invalid};
+use crate::state::application::disk_state_machine::Failed;
 use crate::state::application::erased::{UntypedStateMachine, WriteSnapshot};
-use crate::state::application::store::UntypedStoreOpener;
+use crate::state::application::store::{StateStore, UntypedStoreOpener};
 use crate::state::checks::damage::StateDamage;
 use crate::state::records::header::FrozenState;
 use crate::state::records::idempotency::IdempotencyTable;
@@ -148,7 +149,20 @@ impl Backing {
     ) -> Result<Option<Time>, String> {
         match self {
             Self::Memory | Self::LogOnly => state.call(|| state.application.next_wake()),
-            Self::Disk(disk) => disk.next_wake().await.map_err(|error| error.to_string()),
+            Self::Disk(disk) => {
+                disk.ask_store(|store| store.next_wake()).await.map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    /// Reads from a state on disk, on a thread that may block. Fails for any other state.
+    pub(crate) async fn ask_store<T: Send + 'static>(
+        &self,
+        question: fn(&dyn StateStore) -> Result<T, Failed>,
+    ) -> io::Result<T> {
+        match self {
+            Self::Memory | Self::LogOnly => Err(io::ErrorKind::Unsupported.into()),
+            Self::Disk(disk) => disk.ask_store(question).await,
         }
     }
 

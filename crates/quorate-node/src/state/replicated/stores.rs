@@ -18,7 +18,6 @@ use quorate::rt::nonpoison::{Mutex, RwLock};
 use quorate::sessions::Sessions;
 
 use crate::api::member::Uid;
-use crate::api::time::Time;
 use crate::state::application::command::{LogCommand, SessionReply, invalid};
 use crate::state::application::disk_state_machine::{
     ApplyCommand, Failed, NoSpaceYet, RaftMetadataChanges, io_error,
@@ -300,9 +299,9 @@ impl CurrentStore {
         Ok(MetadataRows::read::<C>(stored, self.location.owner)?.sessions)
     }
 
-    /// See `DiskStateMachine::next_wake`. Blocks.
-    pub(crate) fn next_wake(&self) -> io::Result<Option<Time>> {
-        call(|| self.current().store.next_wake())
+    /// Reads from the application's state. Blocks.
+    pub(crate) fn ask<T>(&self, question: fn(&dyn StateStore) -> Result<T, Failed>) -> io::Result<T> {
+        call(|| question(&*self.current().store))
     }
 
     /// Lets the state read what commands will need. Blocks.

@@ -26,7 +26,7 @@ const SMALL_MAX = 9;
 /** Alarms that are about the cluster, or name their node. Others are about the node that raises them. */
 const CLUSTER_ALARMS = ["silent_member", "no_successor", "falls_behind", "broken_link", "mixed_versions"];
 /** Alarms that a planned change raises. */
-const PLANNED_ALARMS = ["membership_change", "mixed_versions"];
+const PLANNED_ALARMS = ["membership_change", "mixed_versions", "migration"];
 const WORKS = "The cluster works";
 
 /** What each process of a node has recorded. Its times count from `start`, which is on the clock of the browser. */

@@ -25,6 +25,7 @@ use crate::fleet::store::replica_state::ReplicaState;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::error::{StateError, StateErrorKind};
 use crate::state::application::stream::read_checked;
+use crate::state::checks::audit::Audited as _;
 use crate::state::records::idempotency::IdempotencyTable;
 
 /// Maximum index of a snapshot from which a group starts.
@@ -233,6 +234,10 @@ impl LoadedSeed {
         read_checked(snapshot.bytes, |state| machine.install_state(state)).map_err(StateError::of_file)??;
         machine.inherit(GroupExtras { source: source.or(extras.source), ..extras });
         if snapshot.index == 0 {
+            // Tables hold their events by log index, and the indexes of this group begin again.
+            if machine.application().schema_version().is_some() {
+                machine.restored(0)?;
+            }
             return Ok(Self { machine, index: 0, bytes });
         }
 

@@ -1,6 +1,7 @@
 //! What a leader keeps beside its core: the heartbeats, pauses and snapshot transfers of each follower, and the group's timer.
 
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::Time;
@@ -17,8 +18,10 @@ use crate::fleet::model::types::Counters;
 use crate::fleet::model::wire::{ReplicaRequest, ReplicaResponse};
 use crate::fleet::runtime::context::Setup;
 use crate::fleet::runtime::links::{Links, PendingRequest, SentRequest};
+use crate::fleet::runtime::migrating::MigratingReplicas;
 use crate::fleet::runtime::timer_queue::TimerQueue;
 use crate::fleet::runtime::transfers::OutgoingSnapshot;
+use crate::fleet::store::replica_state::ReplicaState;
 
 /// Empty unless the replica leads; see R2 of [`GroupReplica`](super::GroupReplica).
 #[derive(Default)]
@@ -27,6 +30,8 @@ pub(super) struct Leading {
     peers: Vec<Follower>,
     /// The group's entry in the node's timer queue.
     next_wake: Option<GroupTimer>,
+    /// Whether it is among the [`MigratingReplicas`].
+    is_migrating: bool,
 }
 
 /// Another member, as its leader sees it.
@@ -90,12 +95,28 @@ impl Leading {
         }
     }
 
-    /// Leaves the timer queue, and tells the followers that the replica `own` does not lead any more.
-    pub(super) fn end(&mut self, links: &mut Links, timers: &TimerQueue, own: ReplicaId) {
-        self.set_next_wake(timers, own, None);
+    /// Gives up its timer and its migration, and tells the followers that the replica `own` does not lead any more.
+    pub(super) fn end(&mut self, links: &mut Links, setup: &Setup, own: ReplicaId) {
+        self.set_next_wake(&setup.timers, own, None);
+        self.set_migrating(&setup.migrating, own, None);
         for peer in &mut take(&mut self.peers) {
             peer.heartbeats.stop_coalescing(links, own.since, peer.replica_id);
         }
+    }
+
+    /// `state` is given while it has a migration.
+    pub(super) fn set_migrating(
+        &mut self,
+        replicas: &MigratingReplicas,
+        own: ReplicaId,
+        state: Option<&Arc<ReplicaState>>,
+    ) {
+        match state {
+            Some(state) if !self.is_migrating => replicas.add(own, state),
+            None if self.is_migrating => replicas.remove(own),
+            _ => {}
+        }
+        self.is_migrating = state.is_some();
     }
 
     pub(super) fn next_wake(&self) -> Option<GroupTimer> {

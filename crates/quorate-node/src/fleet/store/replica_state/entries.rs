@@ -132,7 +132,7 @@ impl<'a> Change<'a> {
         apply: ApplyCommand<'_>,
     ) -> Result<CallOutcome, StateError> {
         let command = &proposal.command;
-        // The entries of timers need no session: they do only what is due, so a second copy does no harm.
+        // The entries of timers and migrations need no session: they do only what is due, so a second copy does no harm.
         if let Some((now, retention)) = command.key_expiry() {
             let keys = &mut header.extras.get_or_insert_default().keys;
             if let Some(keys) = keys.as_mut()
@@ -143,7 +143,7 @@ impl<'a> Change<'a> {
             keys.take_if(|keys| keys.drop_expired(now));
             return Ok(CallOutcome::Response(Bytes::new()));
         }
-        if command.is_wake() {
+        if command.is_wake() || command.migration_step().is_some() {
             if header.is_sealed {
                 return Ok(CallOutcome::Sealed);
             }

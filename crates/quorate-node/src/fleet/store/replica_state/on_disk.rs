@@ -14,7 +14,6 @@ use super::entries::Change;
 use super::rows::ReplicaRows;
 use super::{AnyState, ReplicaHeader, ReplicaState, Typed};
 use crate::api::member::Uid;
-use crate::api::time::Time;
 use crate::fleet::model::entry::Key;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::model::wire::CallOutcome;
@@ -137,8 +136,9 @@ impl DiskReplica {
         }
     }
 
-    pub(super) fn next_wake(&self) -> io::Result<Option<Time>> {
-        call(|| self.current().store.next_wake())
+    /// Reads from the application's state.
+    pub(super) fn ask<T>(&self, question: fn(&dyn StateStore) -> Result<T, Failed>) -> io::Result<T> {
+        call(|| question(&*self.current().store))
     }
 
     pub(super) fn restored(&self, index: u64) -> Result<(), StateError> {

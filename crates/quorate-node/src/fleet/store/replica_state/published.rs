@@ -1,5 +1,6 @@
 //! What the driver and subscribers need to know of a replica's state. They must not wait for a command, so the workers publish a copy.
 
+use std::io;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::node::subscription::FeedProgress;
 use crate::state::application::command::LogCommand;
 use crate::state::application::error::StateError;
 use crate::state::application::feed::FeedError;
+use crate::state::application::migration::{Migration, MigrationStep};
 use crate::state::records::client_sessions::reply_to_duplicate;
 use crate::state::records::idempotency::{IdempotencyTable, KeyRetention};
 use crate::storage::memory::keys::KeyRoom;
@@ -23,6 +25,7 @@ use crate::storage::memory::keys::KeyRoom;
 #[derive(Default)]
 pub(super) struct PublishedState {
     next_wake: Option<Time>,
+    migration: Option<Box<Migration>>,
     keys: Option<IdempotencyTable>,
     /// See [`FeedProgress::complete_after`]. It rises before the state is replaced.
     pub(super) loaded: u64,
@@ -38,7 +41,7 @@ impl ReplicaState {
         drop(self.try_publish());
     }
 
-    /// Updates the copy after a change. Fails if the storage engine cannot tell the next timer. Blocks.
+    /// Updates the copy after a change. Fails if the storage engine cannot tell the next timer, or the migration. Blocks.
     pub(crate) fn try_publish(&self) -> Result<(), StateError> {
         let header = self.header();
         let keys = header.extras.as_ref().and_then(|extras| extras.keys.clone());
@@ -50,18 +53,37 @@ impl ReplicaState {
         let has_timers = self.application.wake_version().is_some() && !self.is_sealed();
         let next_wake = match disk {
             _ if !has_timers => Ok(None),
-            Some(disk) => disk.next_wake(),
+            Some(disk) => disk.ask(|store| store.next_wake()),
             None => Ok(self.application.next_wake().unwrap_or_else(|cause| {
                 tracing::error!(cause, "the timers of a group wait for its next command");
                 None
             })),
         };
+        let migration = match disk {
+            Some(disk) if !self.is_sealed() => disk.ask(|store| store.migration()),
+            _ => Ok(None),
+        };
+
         let mut published = self.published();
         published.keys = keys;
         published.next_wake = *next_wake.as_ref().unwrap_or(&None);
+        published.migration = migration.as_ref().unwrap_or(&None).clone().map(Box::new);
         drop(published);
         self.changed.notify_waiters();
-        next_wake.map(drop).map_err(StateError::of_engine)
+        next_wake.and(migration).map(drop).map_err(StateError::of_engine)
+    }
+
+    pub(crate) fn has_migration(&self) -> bool {
+        self.published().migration.is_some()
+    }
+
+    pub(crate) fn migration(&self) -> Option<Migration> {
+        self.published().migration.as_deref().cloned()
+    }
+
+    /// Blocks.
+    pub(crate) fn migration_step(&self) -> io::Result<MigrationStep> {
+        self.on_disk().ok_or(io::ErrorKind::Unsupported)?.ask(|store| store.migration_step())
     }
 
     pub(crate) fn deduplication_bytes(&self) -> u64 {

@@ -16,11 +16,10 @@ use quorate_host::{Host, lacks_descriptors};
 use quorate_log::{Directory, LogError, SnapshotWriter};
 
 use crate::api::error::{StopReason, is_lack_of_space};
-use crate::api::time::Time;
 use crate::state::application::command::{ApplyReply, LogCommand};
 use crate::state::application::disk_state_machine::{ApplyCommand, Failed, NoSpaceYet, RaftMetadataChanges};
 use crate::state::application::erased::UntypedStateMachine;
-use crate::state::application::store::stopped;
+use crate::state::application::store::{StateStore, stopped};
 use crate::state::application::stream::ViewStream;
 use crate::state::checks::audit::Applying;
 use crate::state::records::header::FrozenState;
@@ -163,9 +162,12 @@ impl DiskState {
         error
     }
 
-    pub(super) async fn next_wake(&self) -> io::Result<Option<Time>> {
+    pub(super) async fn ask_store<T: Send + 'static>(
+        &self,
+        question: fn(&dyn StateStore) -> Result<T, Failed>,
+    ) -> io::Result<T> {
         let store = self.store.clone();
-        Host::default().blocking(move || store.next_wake()).await?
+        Host::default().blocking(move || store.ask(question)).await?
     }
 
     /// Syncs the store, which had reached `position` before the call.
