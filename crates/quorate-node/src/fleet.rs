@@ -74,6 +74,8 @@ pub use self::operations::backup::import::StreamedImport;
 pub use self::operations::backup::restore::{Origin, SavedGroups};
 pub use self::operations::backup::restore::{Restored, recover, rejoin};
 #[doc(hidden)]
+pub use self::operations::backup::states::read_saved_states;
+#[doc(hidden)]
 pub use self::operations::backup_writer::SavedGroup;
 pub use self::operations::observe::impact::Impact;
 pub use self::operations::observe::survey::{FleetSurvey, GroupMove, GroupSurvey};

@@ -25,6 +25,7 @@ use crate::api::time::Time;
 use crate::cluster::messages::{BootstrapObjection, CommandBatch, TimeBroadcast, TimeReply};
 use crate::cluster::wire::{CALL_KIND, CommandOutcome, PeerCall, PeerRequest, PeerResponse};
 use crate::state::application::cluster_version::ClusterVersion;
+use crate::state::application::command::Mark;
 use crate::state::application::command::{
     ApplyReply, CallerRequest as Once, ENVELOPE, Format, LogCommand, SessionReply, decode, encode,
 };
@@ -411,12 +412,12 @@ fn requests_of_cluster_version_6_are_written_and_read_as_their_golden_files() {
 #[test]
 fn a_mark_and_the_step_of_a_migration_keep_their_bytes() {
     let step = MigrationStep { rows: 300, frees_space: true };
-    let commands: [(_, &[u8]); 2] = [
-        (LogCommand::new(Bytes::from_static(&[9])), &[67, 0, 0, 5, 1, 9]),
-        (LogCommand::migrate(step), &[77, 0, 0, 5, 3, 172, 2, 1]),
+    let commands: [(_, _, &[u8]); 2] = [
+        (LogCommand::new(Bytes::from_static(&[9])), None, &[67, 0, 0, 5, 1, 9]),
+        (LogCommand::migrate(step), Some(8), &[77, 0, 3, 8, 0, 5, 3, 172, 2, 1]),
     ];
-    for (mut command, bytes) in commands {
-        command.mark(5);
+    for (mut command, schema_digest, bytes) in commands {
+        command.mark(Mark { schema_version: 5, schema_digest });
         assert_eq!(encode(&command).unwrap(), bytes);
         assert_eq!(decode(bytes), Ok(command));
     }

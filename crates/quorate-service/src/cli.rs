@@ -19,6 +19,7 @@ pub(crate) mod serve;
 #[cfg(feature = "testing")]
 pub mod simulated;
 mod status;
+pub(crate) mod tables;
 mod tls;
 mod token;
 mod traces;

@@ -407,7 +407,7 @@ impl<S> Client<S> {
         self.json(&Call::post(path, body, kind)?).await
     }
 
-    async fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
+    pub(crate) async fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, ClientError> {
         self.send(call, |_, response| decode(&response)).await
     }
 

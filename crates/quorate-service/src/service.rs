@@ -8,6 +8,7 @@ mod relay;
 mod running;
 mod state;
 mod storage;
+pub(crate) mod tables;
 pub(crate) mod tokens;
 
 use std::net::SocketAddr;
@@ -376,7 +377,7 @@ macro_rules! service_methods {
                     storage,
                     configure: Arc::new(|builder| builder),
                     accept: Arc::new(|_| true),
-                    reads: ReadHandlers { query: None, feed: None },
+                    reads: ReadHandlers { query: None, feed: None, tables: tables::handler() },
                     routes: Vec::new(),
                     public_routes: Vec::new(),
                     tasks: Vec::new(),

@@ -93,6 +93,16 @@ impl Error {
         Self::rejected(Rejection::UnstorableEvent)
     }
 
+    /// The error of `wake` or `next_wake`, which have no response that could hold a rejection.
+    pub(crate) fn of_timer(self) -> io::Error {
+        let Cause::Rejected { cause, .. } = &self.0 else { return self.into() };
+        let remedy = match cause {
+            Rejection::IndexNotReady { .. } => "Let timers use a new index only if `is_ready` is true",
+            _ => "Correct `TableMachine::wake`",
+        };
+        wrong_program(format!("a timer has failed: {cause}. {remedy}, and start the node again"))
+    }
+
     pub(crate) fn other_row(&self) -> Option<&[u8]> {
         match &self.0 {
             Cause::Rejected { other_row, .. } => other_row.as_deref(),

@@ -15,7 +15,6 @@ use quorate_node::events::FeedError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::Error;
 use crate::database::{Section, SlotRows, SlotView};
 use crate::engine::invalid;
 
@@ -153,17 +152,11 @@ impl EventLog {
 }
 
 impl EventRow {
-    /// Rejects events that no subscriber could decode.
-    pub(crate) fn of<E: Serialize + DeserializeOwned + 'static>(
-        index: u64,
-        time: Time,
-        events: &Vec<E>,
-    ) -> Result<Self, Error> {
-        let encoded = quorate_codec::encode(events).map_err(Error::unstorable_event)?;
-        let header = EventHeader { time, count: events.len() as u64 };
-        let mut value = postcard::to_stdvec(&header).map_err(Error::unstorable_event)?;
-        value.extend(encoded.bytes);
-        Ok(Self { index, header, value })
+    pub(crate) fn new(index: u64, time: Time, count: usize, encoded: &[u8]) -> Self {
+        let header = EventHeader { time, count: count as u64 };
+        let Ok(mut value) = postcard::to_stdvec(&header) else { unreachable!("postcard encodes numbers") };
+        value.extend(encoded);
+        Self { index, header, value }
     }
 
     /// A row of a snapshot.
@@ -199,7 +192,8 @@ pub(crate) fn read<E: Serialize + DeserializeOwned>(
         }
 
         let (_, encoded) = split(&stored.value).map_err(of_disk)?;
-        match quorate_codec::decode::<Vec<E>>(encoded) {
+        // A subscriber gets the fields that this program would have emitted. All paths lie within the empty one.
+        match quorate_codec::decode_dropping::<Vec<E>>(encoded, &[""]) {
             Ok(events) => found.extend(events.into_iter().map(|event| (index, event))),
             Err(_) if !found.is_empty() => return Ok((found, reached)),
             Err(error) => {

@@ -9,6 +9,8 @@ mod known;
 use std::ops::{Bound, RangeBounds};
 
 use quorate_node::Failed;
+use quorate_node::disk::KeySelection;
+use serde_json::value::RawValue;
 
 pub use self::encoder::KeyEncoder;
 pub use self::known::Unordered;
@@ -83,6 +85,12 @@ pub(crate) const NAME_BYTES_MAX: usize = TABLE_NAME_BYTES_MAX + 1 + KEY_BYTES_MA
 pub trait Key: Value + PartialEq {
     #[doc(hidden)]
     fn encode_key(&self, encoder: &mut KeyEncoder);
+
+    /// Encodes the first elements of a tuple, each of which is given in JSON.
+    #[doc(hidden)]
+    fn encode_prefix(_elements: &[&str], _encoder: &mut KeyEncoder) -> Result<(), Failed> {
+        Err("its key is no tuple".into())
+    }
 }
 
 /// A tuple that begins with the elements of the tuple `P`. See [`View::with_prefix`](crate::View::with_prefix).
@@ -107,6 +115,9 @@ pub(crate) struct EncodedKey {
     encoder: KeyEncoder,
     key_bytes: usize,
 }
+
+/// [`NameRange::selected`] for the key type of a table or an index.
+pub(crate) type SelectKeys = fn(&str, &KeySelection) -> Result<NameRange, String>;
 
 /// The names from `start` on, and before `end`.
 #[derive(Default)]
@@ -142,6 +153,34 @@ impl EncodedKey {
 impl NameRange {
     pub(crate) fn of_table(table: &str) -> Self {
         Self { start: table_prefix(table), end: Some(after(table_prefix(table))) }
+    }
+
+    /// The keys that an operator has selected. The error has the remedy.
+    pub(crate) fn selected<K: Key>(table: &str, keys: &KeySelection) -> Result<Self, String> {
+        let mut encoder = KeyEncoder { bytes: table_prefix(table), shape: 0, error: None };
+        match keys {
+            KeySelection::All => {}
+            KeySelection::Key(json) => match serde_json::from_str::<K>(json) {
+                Ok(key) => key.encode_key(&mut encoder),
+                Err(error) => {
+                    return Err(format!(
+                        "this is no key of `{table}`: {error}. Give it in JSON, as `rows` prints it"
+                    ));
+                }
+            },
+            KeySelection::Prefix(json) => {
+                let elements = serde_json::from_str::<Vec<&RawValue>>(json).map_err(Failed::from);
+                let elements =
+                    elements.map(|elements| Vec::from_iter(elements.into_iter().map(RawValue::get)));
+                elements.and_then(|elements| K::encode_prefix(&elements, &mut encoder)).map_err(|error| {
+                    format!("this is no prefix in `{table}`: {error}. Give the first elements of a key, as an array in JSON")
+                })?;
+            }
+        }
+        if let Some(error) = encoder.error {
+            return Err(format!("`{table}` cannot have this key: {error}"));
+        }
+        Ok(Self { start: encoder.bytes.clone(), end: Some(after(encoder.bytes)) })
     }
 
     /// The bounds may be keys or prefixes.

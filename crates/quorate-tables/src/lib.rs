@@ -58,6 +58,7 @@ mod error;
 mod events;
 mod key;
 mod machine;
+mod operators;
 mod outcome;
 mod page;
 mod read_errors;

@@ -53,8 +53,8 @@ pub trait TableMachine: HasTables + Sized + 'static {
     /// Whether commands get the cluster's [time](Transaction::now), and [timers](Self::next_wake) run.
     const USES_TIME: bool = false;
 
-    /// The time of the earliest timer. The node asks often, so keep timers in a table or an index whose key begins with their time. While
-    /// that index is not ready, the timers wait.
+    /// The time of the earliest timer. The node asks often, so keep timers in a table or an index whose key begins with their time. Use a new
+    /// index here and in [`wake`](Self::wake) only if it [is ready](View::is_ready).
     ///
     /// # Errors
     ///

@@ -48,10 +48,15 @@ pub(crate) trait AnyRow {
 
     fn key_as_json(&self) -> serde_json::Result<String>;
 
+    /// Fails if JSON would change the value.
+    fn value_as_json(&self) -> Result<Vec<u8>, quorate_codec::Error>;
+
     /// The [`RowContent`].
     fn content(&self) -> &dyn Any;
 
     fn content_mut(&mut self) -> &mut dyn Any;
+
+    fn name(&self) -> Result<Vec<u8>, Error>;
 
     fn encode(&self) -> Result<EncodedRow, Error>;
 
@@ -99,6 +104,10 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         serde_json::to_string(&self.content.key)
     }
 
+    fn value_as_json(&self) -> Result<Vec<u8>, quorate_codec::Error> {
+        quorate_codec::json::encode(&self.content.value)
+    }
+
     fn content(&self) -> &dyn Any {
         &self.content
     }
@@ -107,10 +116,13 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         &mut self.content
     }
 
+    fn name(&self) -> Result<Vec<u8>, Error> {
+        let name = row_name(self.table, &self.content.key)?;
+        name.ok_or_else(|| Error::rejected(Rejection::KeyTooLong { table: self.table.to_owned() }))
+    }
+
     fn encode(&self) -> Result<EncodedRow, Error> {
-        let Some(name) = row_name(self.table, &self.content.key)? else {
-            return Err(Error::rejected(Rejection::KeyTooLong { table: self.table.to_owned() }));
-        };
+        let name = self.name()?;
         let content =
             quorate_codec::encode(&self.content).map_err(|cause| Error::unstorable(self.table, cause))?;
         Ok(EncodedRow { name, content })

@@ -13,7 +13,9 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_codec::Digest;
 use quorate_host::Host;
-use quorate_node::disk::{AppliedEntry, Migration, MigrationStep, RaftMetadataChanges};
+use quorate_node::disk::{
+    AppliedEntry, Migration, MigrationStep, PrintRow, RaftMetadataChanges, TableQuery, TableResult,
+};
 use quorate_node::fleet::{GroupId, Slot, StorageEngine};
 use quorate_node::{Batch, DiskStateMachine, Failed, Feed, Format, NoSpaceYet, Time};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64_with_seed};
@@ -22,13 +24,14 @@ use crate::database::{Database, Section};
 use crate::error::wrong_program;
 use crate::events::{self, EventLog};
 use crate::key::NameRange;
+use crate::operators::{self, QueryError};
 use crate::read_errors::{FirstError, ReadFailures};
 use crate::slot_loader::SlotLoader;
 use crate::table::Schema;
 use crate::types::RowTypes;
-use crate::upkeep::in_force::{InForce, Phase};
-use crate::upkeep::migration;
-use crate::{Loader, PAGE_BYTES_MAX, Rejection, Retention, TableMachine, Transaction, View, snapshot};
+use crate::upkeep::in_force::Phase;
+use crate::upkeep::{check, migration};
+use crate::{Error, Loader, PAGE_BYTES_MAX, Retention, TableMachine, Transaction, View, snapshot};
 
 type ApplyEntry<'a, M> = &'a mut dyn FnMut(
     AppliedEntry,
@@ -68,7 +71,7 @@ impl<M: TableMachine> Tables<M> {
         }
         let schema = Schema::of::<M>()?;
         let database = Database::open(folder)?;
-        check_upkeep(&database, schema)?;
+        check::check_program(&database, schema)?;
         let types = Arc::new(RowTypes::open(folder, &database, schema, program_id::<M>())?);
         Ok(Self::in_slot(database, types, schema, 0, 0))
     }
@@ -159,18 +162,6 @@ impl<M: TableMachine> Tables<M> {
     }
 }
 
-/// Refuses a program whose indexes or rewrites differ from those that any state has in force.
-fn check_upkeep(database: &Database, schema: Schema) -> io::Result<()> {
-    for slot in database.slots()? {
-        match InForce::read(&database.view(slot), schema) {
-            // The node replaces this state once it runs. The damage must not keep the other groups from starting.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
-            read => drop(read?),
-        }
-    }
-    Ok(())
-}
-
 /// Is equal only for programs in which the tables have the same types.
 fn program_id<M: TableMachine>() -> u64 {
     let mut hash = Xxh3Default::new();
@@ -198,13 +189,11 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         let view = self.view();
-        match view.first_error.or(M::next_wake(&view)) {
-            Ok(due) => Ok(due),
-            Err(error) => match error.into_rejection()? {
-                Rejection::IndexNotReady { .. } => Ok(None),
-                cause => Err(cause.into()),
-            },
-        }
+        Ok(view.first_error.or(M::next_wake(&view)).map_err(Error::of_timer)?)
+    }
+
+    fn schema_digest(version: u32) -> Option<u32> {
+        Some(Schema::unchecked::<M>().digest(version))
     }
 
     fn migration(&self) -> Result<Option<Migration>, Failed> {
@@ -216,6 +205,18 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
 
     fn migration_step(&self) -> Result<MigrationStep, Failed> {
         Ok(migration::next_step(&self.view()).map_err(io::Error::from)?)
+    }
+
+    fn read_tables(&self, query: TableQuery) -> TableResult {
+        match operators::answer(&self.view(), query) {
+            Ok(answer) => Ok(Ok(answer)),
+            Err(QueryError::Invalid(cause)) => Ok(Err(cause)),
+            Err(QueryError::Local(error)) => Err(error),
+        }
+    }
+
+    fn dump_tables(snapshot: &mut dyn Read, print: PrintRow<'_>) -> Result<(), Failed> {
+        operators::dump::<M>(snapshot, print)
     }
 
     fn notes(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>, Failed> {

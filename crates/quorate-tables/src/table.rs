@@ -4,8 +4,10 @@ use std::any::TypeId;
 use std::marker::PhantomData;
 use std::{fmt, io};
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::error::wrong_program;
-use crate::key::table_of;
+use crate::key::{NameRange, SelectKeys, table_of};
 use crate::row::{AnyRow, TypedRow};
 use crate::upkeep::{Upkeep, Versions};
 use crate::{Key, TableMachine, Value};
@@ -76,6 +78,7 @@ pub enum Declared<'a> {
 pub struct Declaration {
     pub(crate) name: &'static str,
     pub(crate) dropped: &'static [&'static str],
+    pub(crate) select: SelectKeys,
     type_id: fn() -> TypeId,
     decode: fn(&Self, &[u8], &[u8]) -> io::Result<Box<dyn AnyRow>>,
 }
@@ -91,6 +94,7 @@ impl<K: Key, V: Value> Table<K, V> {
         let declaration = Declaration {
             name,
             dropped: &[],
+            select: NameRange::selected::<K>,
             type_id: TypeId::of::<Self>,
             decode: |table, name, bytes| Ok(Box::new(TypedRow::<K, V>::decode(table, name, bytes)?)),
         };
@@ -122,7 +126,7 @@ impl<K, V> UnlistedTable<K, V> {
 
 impl Schema {
     pub(crate) fn of<M: TableMachine>() -> io::Result<Self> {
-        let schema = Self(M::TABLES);
+        let schema = Self::unchecked::<M>();
         let names =
             || schema.tables().map(|table| table.name).chain(schema.upkeep().map(|upkeep| upkeep.name));
         for name in names() {
@@ -145,6 +149,10 @@ impl Schema {
         Ok(schema)
     }
 
+    pub(crate) fn unchecked<M: TableMachine>() -> Self {
+        Self(M::TABLES)
+    }
+
     pub(crate) fn tables(self) -> impl Iterator<Item = &'static Declaration> {
         self.0.iter().filter_map(|listed| match listed.declared() {
             Declared::Table(table) => Some(table),
@@ -159,11 +167,21 @@ impl Schema {
         })
     }
 
-    /// In an order that all programs agree on.
+    /// In the order in which it runs, which all programs agree on. The rewrites of a version come before its indexes, which may need their
+    /// results.
     pub(crate) fn upkeep_by_version(self) -> Vec<&'static Upkeep> {
         let mut upkeep = Vec::from_iter(self.upkeep());
-        upkeep.sort_by_key(|upkeep| (upkeep.versions.since, upkeep.name));
+        upkeep.sort_by_key(|upkeep| (upkeep.versions.since, upkeep.is_index(), upkeep.name));
         upkeep
+    }
+
+    /// Identifies the upkeep of a schema version. It is in the log, so it must be the same in all releases.
+    pub(crate) fn digest(self, version: u32) -> u32 {
+        let digests = self.upkeep().filter(|upkeep| upkeep.versions.contains(version)).map(|upkeep| {
+            let of_table = xxh3_64_with_seed(upkeep.table.name.as_bytes(), upkeep.kind() as u64);
+            xxh3_64_with_seed(upkeep.name.as_bytes(), of_table) as u32
+        });
+        digests.fold(0, u32::wrapping_add)
     }
 
     /// Refuses the table of another state machine.

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use quorate_node::disk::AppliedEntry;
+use quorate_node::disk::{AppliedEntry, Mark};
 use quorate_node::{Feed, Time};
 
 use crate::database::SlotView;
@@ -14,12 +14,13 @@ use crate::row::TypedRow;
 use crate::types::RowTypes;
 use crate::upkeep::migration;
 use crate::writer::{Savepoint, Writer};
-use crate::{Abort, Error, Key, Outcome as _, Rejection, Table, TableMachine, Value, View};
+use crate::{Abort, Error, Key, Outcome as _, Table, TableMachine, Value, View};
 
 /// Maximum size of the changes of one command, in bytes: 32 MiB.
 ///
 /// Each put and each deletion counts 64 bytes, the name of its table, and its key. A put also counts its key and its value as they are
-/// stored, with the names of their fields. Each key that a row gains or loses in an index counts as a further change.
+/// stored, with the names of their fields. Each key that a row gains or loses in an index counts as a further change, and
+/// events count as they are stored.
 pub const TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The tables while a command is applied. It has all reads of a [`View`], and these see its own changes.
@@ -39,7 +40,7 @@ impl<M: TableMachine> Transaction<M> {
     ///
     /// # Errors
     ///
-    /// A [`Rejection`], or the disk has failed.
+    /// A [`Rejection`](crate::Rejection), or the disk has failed.
     pub fn put<K: Key, V: Value>(&mut self, table: Table<K, V>, key: K, value: V) -> Result<(), Error> {
         let listed = self.schema.check_listed(&table.declaration).map_err(Error::local);
         let result =
@@ -51,7 +52,7 @@ impl<M: TableMachine> Transaction<M> {
     ///
     /// # Errors
     ///
-    /// A [`Rejection`], or the disk has failed.
+    /// A [`Rejection`](crate::Rejection), or the disk has failed.
     pub fn delete<K: Key, V: Value>(&mut self, table: Table<K, V>, key: &K) -> Result<(), Error> {
         let Some(name) = self.first_error.note(self.name_of(table, key))? else { return Ok(()) };
         let result = self.writer.delete(table.declaration.name, &name);
@@ -93,7 +94,7 @@ impl<M: TableMachine> Transaction<M> {
     ) -> io::Result<Option<M::Response>> {
         self.index = entry.index;
         self.now = entry.time;
-        let has_changed_upkeep = self.apply_mark(entry.schema_version, has_history)?;
+        let has_changed_upkeep = self.apply_mark(entry.mark, has_history)?;
 
         match (command, entry.migration_step) {
             (Some(command), _) => return self.run_command(command, feed).map(Some),
@@ -116,11 +117,19 @@ impl<M: TableMachine> Transaction<M> {
     }
 
     /// Returns whether any upkeep has begun or ended.
-    fn apply_mark(&mut self, version: Option<u32>, has_history: bool) -> io::Result<bool> {
-        let Some(version) = version else { return Ok(false) };
+    fn apply_mark(&mut self, mark: Option<Mark>, has_history: bool) -> io::Result<bool> {
+        let Some(Mark { schema_version: version, schema_digest }) = mark else { return Ok(false) };
         let in_force = self.writer.in_force();
         if in_force.is_marked && version <= in_force.version {
             return Ok(false);
+        }
+
+        // A stored state refuses such a program at its start. But a new member, or one that has lost its newest changes, has only the log.
+        if schema_digest.is_some_and(|digest| digest != self.schema.digest(version)) {
+            return Err(wrong_program(format!(
+                "the program that wrote this entry had other indexes or rewrites at schema version {version}. Give each new one a \
+                 new `TableMachine::SCHEMA_VERSION` with `since`, and keep the declaration of each old one"
+            )));
         }
 
         if !in_force.is_marked {
@@ -153,27 +162,21 @@ impl<M: TableMachine> Transaction<M> {
     }
 
     /// No caller would learn of a rejection, and the timer would stay due, and block all later ones. So there is no limit for the size,
-    /// and any rejection that lasts is an error of the program.
+    /// and any other rejection is an error of the program.
     fn run_timers(&mut self, feed: &Feed<M::Event>) -> io::Result<()> {
-        let savepoint = self.writer.savepoint();
         self.writer.bytes_left = usize::MAX;
         let returned = M::wake(self);
-        let Err(error) = self.first_error.or(returned).and_then(|()| self.keep_events(feed)) else {
-            return Ok(());
-        };
-
-        self.roll_back(savepoint);
-        match error.into_rejection()? {
-            Rejection::IndexNotReady { .. } => Ok(()),
-            cause => Err(wrong_program(format!(
-                "a timer has failed: {cause}. Correct `TableMachine::wake`, and start the node again"
-            ))),
+        match self.first_error.or(returned).and_then(|()| self.keep_events(feed)) {
+            Ok(()) => Ok(()),
+            Err(error) => Err(error.of_timer()),
         }
     }
 
     fn keep_events(&mut self, feed: &Feed<M::Event>) -> Result<(), Error> {
         if !self.events.is_empty() && self.writer.in_force().is_marked {
-            self.event_rows.push(EventRow::of(self.index, self.now, &self.events)?);
+            let encoded = quorate_codec::encode(&self.events).map_err(Error::unstorable_event)?;
+            self.writer.count(encoded.len_without_defaults())?;
+            self.event_rows.push(EventRow::new(self.index, self.now, self.events.len(), &encoded.bytes));
         }
         for event in self.events.drain(..) {
             feed.push(self.index, event);

@@ -4,6 +4,7 @@
 //! with the schema versions for which it holds. Each state stores what is [in force](in_force), and a [migration] brings its old rows up to
 //! date.
 
+pub(crate) mod check;
 pub(crate) mod in_force;
 mod index;
 pub(crate) mod migration;
@@ -17,6 +18,7 @@ pub use self::index::{Index, Unique, UnlistedIndex};
 pub(crate) use self::index::{KeyFunction, entry_names};
 pub(crate) use self::rewrite::RewriteFunction;
 pub use self::rewrite::{Rewrite, UnlistedRewrite};
+use crate::key::SelectKeys;
 use crate::table::Declaration;
 
 /// An [`Index`] or a [`Rewrite`] of any types.
@@ -38,11 +40,11 @@ pub(crate) struct Versions {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Function {
-    Index { keys: &'static dyn KeyFunction, is_unique: bool },
+    Index { keys: &'static dyn KeyFunction, select: SelectKeys, is_unique: bool },
     Rewrite(&'static dyn RewriteFunction),
 }
 
-/// Is stored by position.
+/// Is stored by position, and is a part of a digest by its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Index,

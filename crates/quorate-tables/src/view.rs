@@ -175,7 +175,7 @@ impl View {
         })
     }
 
-    fn check_readable(&self, index: &Upkeep) -> Result<(), Error> {
+    pub(crate) fn check_readable(&self, index: &Upkeep) -> Result<(), Error> {
         if self.is_complete(index)? {
             return Ok(());
         }
@@ -305,7 +305,7 @@ impl<K: Key, V: Value> Rows<K, V> {
     }
 }
 
-fn row_of_entry(rows: &SlotView, index: &Upkeep, position: &[u8]) -> Result<Row, Error> {
+pub(crate) fn row_of_entry(rows: &SlotView, index: &Upkeep, position: &[u8]) -> Result<Row, Error> {
     let name = row_at(index.table.name, position);
     let Some(value) = rows.get(Section::Data, &name).map_err(Error::local)? else {
         return Err(Error::local(wrong_program(format!(

@@ -6,7 +6,7 @@ use crate::database::{Section, SlotView};
 use crate::key::{position_of, row_at};
 use crate::row::{AnyRow, EncodedRow};
 use crate::types::RowTypes;
-use crate::upkeep::in_force::InForce;
+use crate::upkeep::in_force::{InForce, Phase};
 use crate::upkeep::{Function, Kind, Upkeep, entry_names};
 use crate::{Error, Rejection, View};
 
@@ -67,15 +67,16 @@ impl Writer {
         self.remember(savepoint.in_force);
     }
 
-    /// Passes a row through the rewrites of its table, and stores it.
+    /// Passes a row through the rewrites that have reached it, and stores it.
+    ///
+    /// A later row keeps its form until its step. If its new form is rejected, that fails the migration, and not each write of the row.
     pub(crate) fn put(&mut self, row: &mut dyn AnyRow) -> Result<(), Error> {
-        for active in self.in_force.of_table(row.table()) {
-            if let Function::Rewrite(rewrite) = active.declared.function {
-                rewrite.change(row);
-            }
-        }
-        let name = self.store(row)?;
-        self.resume_after(&name)
+        self.put_with(row, None)
+    }
+
+    /// As [`put`](Self::put), for the row that a rewrite has just reached.
+    pub(crate) fn rewrite(&mut self, rewrite: &Upkeep, row: &mut dyn AnyRow) -> Result<(), Error> {
+        self.put_with(row, Some(rewrite.name))
     }
 
     /// Adds a row as it is, or replaces its value. Returns its name.
@@ -83,7 +84,7 @@ impl Writer {
         let EncodedRow { name, content } = row.encode()?;
         // During an upgrade, only some members write a new field with its default. They must not reach the limit before the others.
         self.count(CHANGE_BYTES + name.len() + content.len_without_defaults())?;
-        self.update_indexes(row.table(), &name, Some(row))?;
+        self.update_indexes(row.table(), &name, Some(&content.bytes))?;
 
         self.types.note(row, &content);
         self.view.stored.set(Section::Data, &name, Some(content.bytes)).map_err(Error::local)?;
@@ -110,8 +111,22 @@ impl Writer {
         self.change_entries(name, changes)
     }
 
+    fn put_with(&mut self, row: &mut dyn AnyRow, running: Option<&str>) -> Result<(), Error> {
+        for active in self.in_force.of_table(row.table()) {
+            if let Function::Rewrite(rewrite) = active.declared.function
+                && (active.phase == Phase::Ready
+                    || running == Some(active.declared.name)
+                    || active.phase.covers(&row.name()?))
+            {
+                rewrite.change(row);
+            }
+        }
+        let name = self.store(row)?;
+        self.resume_after(&name)
+    }
+
     /// Updates the indexes of a table before one of its rows is replaced by `new`, or deleted.
-    fn update_indexes(&mut self, table: &str, name: &[u8], new: Option<&dyn AnyRow>) -> Result<(), Error> {
+    fn update_indexes(&mut self, table: &str, name: &[u8], new: Option<&[u8]>) -> Result<(), Error> {
         let of_table = self.in_force.of_table(table);
         let mut indexes = of_table
             .filter(|active| active.declared.is_index() && active.phase.may_have_entries(name))
@@ -120,11 +135,16 @@ impl Writer {
             return Ok(());
         }
 
-        let old = self.view.stored.get(Section::Data, name).map_err(Error::local)?;
-        let old = old.map(|bytes| self.view.schema.decode(name, &bytes)).transpose().map_err(Error::local)?;
+        // The keys must be those of the stored value, which may differ from the one that was put: serde may round a time, or skip a field.
+        let decode = |bytes: Option<&[u8]>| {
+            bytes.map(|bytes| self.view.schema.decode(name, bytes)).transpose().map_err(Error::local)
+        };
+        let old = decode(self.view.stored.get(Section::Data, name).map_err(Error::local)?.as_deref())?;
+        let new = decode(new)?;
+
         let mut changes = EntryChanges::default();
         for index in indexes {
-            let new = new.filter(|_| index.phase.covers(name));
+            let new = new.as_deref().filter(|_| index.phase.covers(name));
             self.find_changes(index.declared, name, old.as_deref(), new, &mut changes)?;
         }
         self.change_entries(name, changes)
@@ -185,7 +205,7 @@ impl Writer {
         Ok(())
     }
 
-    fn count(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn count(&mut self, bytes: usize) -> Result<(), Error> {
         if bytes > self.bytes_left {
             return Err(Error::rejected(Rejection::TransactionTooLarge));
         }

@@ -5,6 +5,7 @@ mod clusters;
 mod keys;
 mod mail;
 mod migrations;
+mod notes;
 mod one_table;
 mod pages;
 mod real_nodes;

@@ -42,8 +42,8 @@ const INNER_LAYERS: &[(&str, &str)] = &[
     ),
     (
         "crates/quorate-node/src/fleet/operations/",
-        "queries < backup_writer < replay < relay < timers < repair < verify < observe < skip < balance < groups < recovery \
-         < backup < query_server",
+        "queries < backup_writer < replay < relay < timers < migrations < repair < verify < observe < skip < balance < groups \
+         < recovery < backup < query_server",
     ),
 ];
 

@@ -153,8 +153,8 @@ impl FleetClient {
         let mut plan = self.plan(group, &budget).await?;
         self.preparer.check_types(&command, &plan.placement.voters, budget.left()).await?;
         // Only now is the catalog here known to include the cluster version with which the group was created.
-        if let Some(version) = self.inner().proposals.marked_version() {
-            command.mark(version);
+        if let Some(mark) = self.inner().proposals.mark() {
+            command.mark(mark);
         }
         if GroupExtras::are_used_by(&command) {
             Box::pin(self.preparer.prepare(&mut command, budget.left())).await?;

@@ -14,7 +14,7 @@ use crate::cluster::messages::Redirect;
 use crate::cluster::readers::ReaderCheck;
 use crate::proposals::{Checked, Proposals, part_len};
 use crate::state::application::cluster_version::ClusterVersion;
-use crate::state::application::command::LogCommand;
+use crate::state::application::command::{LogCommand, Mark};
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::quorums::Quorums;
@@ -68,34 +68,30 @@ impl Proposals {
 
         check_each(commands, |command| self.check_placement(command));
 
-        if let Some(version) = self.marked_version() {
+        if let Some(mark) = self.mark() {
             for command in commands.iter_mut().flatten().filter(|command| command.metadata().is_none()) {
-                command.mark(version);
+                command.mark(mark);
             }
         }
         Ok(())
     }
 
-    /// The version with which new commands are [marked](LogCommand::mark). `None` while a member may not read the mark.
+    /// The [mark](LogCommand::mark) for new commands. `None` while a member may not read it.
     ///
     /// The applied members suffice, also on a node that lags: no node joins with a lower version than all members have.
-    pub(crate) fn marked_version(&self) -> Option<u32> {
+    pub(crate) fn mark(&self) -> Option<Mark> {
         let state = self.local.state();
         if state.cluster_version() < ClusterVersion::V6 {
             return None;
         }
-        let own = state.application.schema_version().unwrap_or(0);
-        if own == 0 {
-            return Some(0);
+
+        let mut schema_version = state.application.schema_version().unwrap_or(0);
+        if schema_version > 0 {
+            let members = state.members();
+            let reported = members.membership.nodes().filter_map(|(_, member)| member.command_version);
+            schema_version = reported.fold(schema_version, u32::min);
         }
-        Some(
-            state
-                .members()
-                .membership
-                .nodes()
-                .filter_map(|(_, member)| member.command_version)
-                .fold(own, u32::min),
-        )
+        Some(Mark { schema_version, schema_digest: state.application.schema_digest(schema_version) })
     }
 
     /// Rejects a command for the catalog of a fleet that conflicts with a change of the members.

@@ -33,7 +33,7 @@ impl Migrator {
 
     pub(crate) fn alarm(&self) -> Option<Alarm> {
         let found = self.found.lock().clone()?;
-        Some(found.alarm(self.proposals.marked_version()))
+        Some(found.alarm(self.proposals.mark()))
     }
 
     pub(crate) async fn keep_migrating(&self) {
@@ -63,7 +63,7 @@ impl Migrator {
         let migration = state.backing.ask_store(|store| store.migration()).await?;
         self.found.lock().clone_from(&migration);
 
-        if !migration.is_some_and(|migration| migration.can_advance(self.proposals.marked_version())) {
+        if !migration.is_some_and(|migration| migration.can_advance(self.proposals.mark())) {
             tokio::select! {
                 biased;
                 () = state.wait_applied_index(next_index) => sleep(PAUSE_FAILED).await,

@@ -8,7 +8,7 @@
 //! | states as bytes | `serde_snapshot`, `stream` |
 //! | checksums and shapes of values | `digest`, `fingerprint`, `layout` |
 //! | events for subscribers | `feed`, `evicted_keys` |
-//! | work on stored data, in steps | `migration` |
+//! | for `quorate-tables`: work on stored data, and the queries of operators | `migration`, `table_query` |
 
 pub(crate) mod cluster_version;
 pub(crate) mod command;
@@ -27,4 +27,5 @@ pub(crate) mod serde_snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod store;
 pub(crate) mod stream;
+pub(crate) mod table_query;
 pub(crate) mod transaction_lock;

@@ -7,6 +7,7 @@ use clap::{ArgMatches, Command, FromArgMatches, Subcommand as _};
 use quorate_node::secret::{HIDDEN, may_be_secret};
 use quorate_node::show;
 
+use crate::cli::tables::TableCommand;
 use crate::cli::{help, output};
 use crate::config::upgrade_step;
 
@@ -25,9 +26,17 @@ pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
 
 /// Applications may have had commands with these names before the service got them. They keep theirs.
 fn prefer_own(mut command: Command) -> Command {
-    for (name, unused) in [("verify", "service-verify"), ("replay", "service-replay")] {
+    let newer = [
+        ("verify", "service-verify"),
+        ("replay", "service-replay"),
+        ("tables", "service-tables"),
+        ("rows", "service-rows"),
+        ("dump", "service-dump"),
+    ];
+    for (name, unused) in newer {
         if command.get_subcommands().filter(|sub| sub.get_name() == name).count() > 1 {
-            let shared = crate::cli::Command::augment_subcommands(Command::new(""));
+            let shared =
+                TableCommand::augment_subcommands(crate::cli::Command::augment_subcommands(Command::new("")));
             let about = shared.find_subcommand(name).and_then(Command::get_about);
             // clap cannot remove a command.
             command = command.mut_subcommands(|sub| {

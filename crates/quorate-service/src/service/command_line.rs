@@ -10,6 +10,7 @@ use super::ServiceParts;
 use crate::application::Application as _;
 use crate::cli::exit::Failure;
 use crate::cli::group::GroupArgs;
+use crate::cli::tables::{TableCommand, TableProgram};
 use crate::cli::{self, Command, Global};
 use crate::client::Client;
 
@@ -27,6 +28,8 @@ enum Either<C: Subcommand> {
     Own(C),
     #[command(flatten)]
     Shared(Command),
+    #[command(flatten)]
+    Tables(TableCommand),
 }
 
 #[derive(Subcommand)]
@@ -44,6 +47,7 @@ impl<C: Subcommand> ServiceCli<C> {
         let command = match self.command {
             Either::Own(command) => Either::Own(WithGroups::Own(command)),
             Either::Shared(command) => Either::Shared(command),
+            Either::Tables(command) => Either::Tables(command),
         };
         ServiceCli { global: self.global, command }
     }
@@ -75,6 +79,9 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
             }
             Either::Own(WithGroups::Group(command)) => cli::finish(global.json, command.execute(global)),
             Either::Shared(command) => self.run(global, command),
+            Either::Tables(command) => {
+                cli::finish(global.json, command.execute(global, self.table_program()))
+            }
         }
     }
 
@@ -97,11 +104,16 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
                 match command {
                     Either::Own(WithGroups::Group(command)) => command.execute(global).await,
                     Either::Shared(command) => self.carry_out(global, command).await,
+                    Either::Tables(command) => command.execute(global, self.table_program()).await,
                 }
             };
             (json, Box::pin(work))
         });
         cli::simulated::finish(console, parsed).await
+    }
+
+    fn table_program(&self) -> TableProgram {
+        TableProgram { dump: self.storage.dump_tables(), has_groups: self.has_groups() }
     }
 
     fn parser<C: Subcommand>(&self) -> clap::Command {
@@ -111,6 +123,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
         ServiceCli::<C>::command()
             .name(self.name)
             .about(about.unwrap_or_else(|| "A replicated service".into()))
+            .mut_subcommands(|command| TableCommand::adapt(command, self.table_program()))
             .mut_subcommand("serve", hide("state"))
             .mut_subcommand("restore", |restore| hide("state")(restore).hide(self.has_groups()))
             .mut_subcommand("backup", |backup| backup.mut_arg("partial", |it| it.hide(!self.has_groups())))

@@ -104,7 +104,7 @@ where
 
     fn with_handler(fleet: Fleet<S>, channel: u8, handler: ReadHandler<S, QueryRead>) -> Self {
         assert_ne!(channel, SERVICE_CHANNEL, "the service uses this channel");
-        let handlers = ReadHandlers { query: Some(handler), feed: None };
+        let handlers = ReadHandlers { query: Some(handler), feed: None, tables: None };
         let reads = Arc::new(GroupReads::on_channel(fleet, channel, handlers));
         let served = reads.clone();
         let mut server = JoinSet::new();

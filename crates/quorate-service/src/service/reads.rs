@@ -32,6 +32,8 @@ const DISK_QUERIES_MAX: usize = 64;
 pub(super) enum StateRead {
     Query(QueryRead),
     Feed(FeedRead),
+    /// The query is a `TableQuery`.
+    Tables(QueryRead),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -77,13 +79,15 @@ pub(super) type ReadHandler<S, R> =
 pub(super) struct ReadHandlers<S> {
     pub(super) query: Option<ReadHandler<S, QueryRead>>,
     pub(super) feed: Option<ReadHandler<S, FeedRead>>,
+    pub(super) tables: Option<ReadHandler<S, QueryRead>>,
 }
 
 impl<S> ReadHandlers<S> {
     pub(super) async fn answer(&self, state: LocalState<S>, read: StateRead) -> Answered {
-        match (read, &self.query, &self.feed) {
-            (StateRead::Query(read), Some(handler), _) => handler(state, read).await,
-            (StateRead::Feed(read), _, Some(handler)) => handler(state, read).await,
+        match (read, self) {
+            (StateRead::Query(read), Self { query: Some(handler), .. })
+            | (StateRead::Tables(read), Self { tables: Some(handler), .. }) => handler(state, read).await,
+            (StateRead::Feed(read), Self { feed: Some(handler), .. }) => handler(state, read).await,
             _ => Err(ApiError::unavailable(
                 "too_new",
                 "a member does not offer this route: complete the upgrade",
@@ -261,6 +265,6 @@ impl From<FeedError> for ApiError {
 
 impl<S> Clone for ReadHandlers<S> {
     fn clone(&self) -> Self {
-        Self { query: self.query.clone(), feed: self.feed.clone() }
+        Self { query: self.query.clone(), feed: self.feed.clone(), tables: self.tables.clone() }
     }
 }

@@ -323,7 +323,7 @@ mod tests {
 
     fn reads(fleet: Fleet<Events>) -> Arc<GroupReads<Events>> {
         let (query, feed) = (query_handler(|_, ()| Ok(())), feed_handler(|it: &Events| &it.0));
-        Arc::new(GroupReads::new(fleet, ReadHandlers { query: Some(query), feed: Some(feed) }))
+        Arc::new(GroupReads::new(fleet, ReadHandlers { query: Some(query), feed: Some(feed), tables: None }))
     }
 
     /// Begins a request every 10 ms while the group has no leader, so that the election meets each phase of their rounds. Returns the

@@ -10,6 +10,7 @@ use axum::http::Method;
 use axum::middleware::from_fn;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
+use quorate_node::disk::TableAnswer;
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::recovery::BackupError;
 use quorate_node::{Node, StateMachine};
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 use super::relay::GroupReads;
 use super::state::{ServedStates, StateRoutes};
 use super::storage::{Started, StartedStates};
+use super::tables::{TableReader, TableRequest};
 use super::tokens::MetadataTokens;
 use super::{Service, ServiceParts, state};
 use crate::access::{AccessError, TokenRole};
@@ -33,6 +35,8 @@ pub(super) struct RunningService<S: StateMachine, H> {
     handle: H,
     node: Node<()>,
     state: Arc<StateRoutes<S>>,
+    /// The states of `state`, or the groups of [`Service::fleet`].
+    tables: Arc<dyn TableReader>,
     tokens: Arc<MetadataTokens>,
     fleet: Option<Fleet<()>>,
     /// The routes of [`Service::fleet`], which take the place of that for commands.
@@ -55,20 +59,26 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> RunningService<S, H> {
         service: ServiceParts<S, H>,
         Started { handle, states }: Started<S, H>,
     ) -> Arc<dyn Hosted> {
-        let (accept, reads) = (service.accept.clone(), service.reads.clone());
-        let (node, fleet, group_routes, states) = match states {
-            StartedStates::Node(node) => (node.untyped(), None, None, ServedStates::Node(node)),
-            StartedStates::Catalog(node, fleet, routes) => {
-                (node.untyped(), Some(fleet), Some(routes), ServedStates::Node(node))
+        let reads = service.reads.clone();
+        let mut own_groups = None;
+        let (node, fleet, states) = match states {
+            StartedStates::Node(node) => (node.untyped(), None, ServedStates::Node(node)),
+            StartedStates::Catalog(node, fleet, routes, tables) => {
+                own_groups = Some((routes, tables));
+                (node.untyped(), Some(fleet), ServedStates::Node(node))
             }
             StartedStates::Groups(fleet) => {
                 let groups = Arc::new(GroupReads::new(fleet.clone(), reads.clone()));
-                (fleet.node().clone(), Some(fleet.untyped()), None, ServedStates::Groups(groups))
+                (fleet.node().clone(), Some(fleet.untyped()), ServedStates::Groups(groups))
             }
         };
-        let (state, tokens) =
-            (Arc::new(StateRoutes { states, accept, reads }), MetadataTokens::new(node.clone()));
-        Arc::new(Self { service, handle, node, state, tokens, fleet, group_routes })
+
+        let states = Arc::new(states);
+        let (group_routes, group_tables) = own_groups.unzip();
+        let tables = group_tables.unwrap_or_else(|| states.clone());
+        let state = Arc::new(StateRoutes { states, accept: service.accept.clone(), reads });
+        let tokens = MetadataTokens::new(node.clone());
+        Arc::new(Self { service, handle, node, state, tables, tokens, fleet, group_routes })
     }
 }
 
@@ -121,6 +131,14 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
         (self.service.import)(&self.handle, fleet.with_timeout(timeout), backup)
     }
 
+    fn read_tables(
+        &self,
+        request: TableRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<TableAnswer, ApiError>> {
+        self.tables.read(request, limit)
+    }
+
     fn work(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let mut leadership = self.node.leadership();
@@ -131,12 +149,8 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
             }
             let mut tasks: JoinSet<()> =
                 self.service.tasks.iter().map(|task| task(self.handle.clone())).collect();
-            let state = self.state.clone();
-            tasks.spawn(async move {
-                if let ServedStates::Groups(groups) = &state.states {
-                    groups.serve().await;
-                }
-            });
+            let states = self.tables.clone();
+            tasks.spawn(async move { states.serve().await });
             if let Some(fleet) = self.fleet.clone() {
                 tasks.spawn(async move { fleet.node().keep_metadata_lease().await });
             }

@@ -41,7 +41,7 @@ pub(super) enum ServedStates<S> {
 }
 
 pub(super) struct StateRoutes<S: StateMachine> {
-    pub(super) states: ServedStates<S>,
+    pub(super) states: Arc<ServedStates<S>>,
     pub(super) accept: Arc<dyn Fn(&S::Command) -> bool + Send + Sync>,
     pub(super) reads: ReadHandlers<S>,
 }
@@ -51,7 +51,7 @@ type RouteState<S> = State<(Arc<StateRoutes<S>>, App)>;
 impl<S: StateMachine> StateRoutes<S> {
     /// `has_commands` is false for the catalog of a fleet.
     pub(super) fn router(self: &Arc<Self>, app: &App, has_commands: bool) -> Router {
-        let (base, index) = match &self.states {
+        let (base, index) = match &*self.states {
             ServedStates::Node(_) => ("/v1", None),
             ServedStates::Groups(groups) => {
                 (GROUP_ROUTES, Some(("index", get(index::<S>).with_state(groups.clone()))))
@@ -76,7 +76,7 @@ impl<S: StateMachine> StateRoutes<S> {
         read: StateRead,
     ) -> Result<Response, ApiError> {
         let limit = limit_of(headers)?;
-        let (answered, address) = match &self.states {
+        let (answered, address) = match &*self.states {
             ServedStates::Node(node) => {
                 (self.reads.answer(LocalState::Node(node.with_timeout(limit)), read).await, None)
             }
@@ -145,7 +145,7 @@ async fn command<S: StateMachine>(
             ProposeError::NoResponse { cause: if is_named { error.to_string() } else { cause } }
         })
     };
-    match &routes.states {
+    match &*routes.states {
         ServedStates::Node(node) => {
             let node = node.with_timeout(limit);
             Ok(encode(match (key, id) {
@@ -195,7 +195,7 @@ async fn feed<S: StateMachine>(
 ) -> Result<Response, ApiError> {
     let mut params = Params::of(&uri)?;
     let after = params.number("after")?;
-    let has_groups = matches!(routes.states, ServedStates::Groups(_));
+    let has_groups = matches!(*routes.states, ServedStates::Groups(_));
     let generation = if has_groups { params.number("generation")? } else { None };
     params.finish()?;
     if has_groups && after.is_some() && generation.is_none() {

@@ -15,6 +15,7 @@ use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Node, NodeId, StartE
 
 use super::ServiceParts;
 use super::running::RunningService;
+use super::tables::{self, DumpTables, TableReader};
 use crate::application::{Application, Hosted, Profile};
 use crate::config::StatePlace;
 
@@ -29,6 +30,11 @@ pub(super) trait ServiceStorage<S, H = Node<S>>: Send + Sync {
 
     fn has_groups(&self) -> bool {
         false
+    }
+
+    /// `None` unless the states are on tables.
+    fn dump_tables(&self) -> Option<DumpTables> {
+        None
     }
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, H>, StartError>>;
@@ -50,7 +56,7 @@ pub(super) enum StartedStates<S> {
     Node(Node<S>),
     Groups(Fleet<S>),
     /// The node of a catalog, with its groups and the application's routes to them.
-    Catalog(Node<S>, Fleet<()>, Router),
+    Catalog(Node<S>, Fleet<()>, Router, Arc<dyn TableReader>),
 }
 
 impl<S: StateMachine> From<Node<S>> for Started<S> {
@@ -113,6 +119,10 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
         &StatePlace::Disk
     }
 
+    fn dump_tables(&self) -> Option<DumpTables> {
+        tables::dump_of::<Disk<S>>()
+    }
+
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<Disk<S>>, StartError>> {
         Box::pin(builder.start_on_disk(self.opener()).map_ok(Started::from))
     }
@@ -143,11 +153,20 @@ impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
         true
     }
 
+    fn dump_tables(&self) -> Option<DumpTables> {
+        tables::dump_of::<S>()
+    }
+
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<()>, StartError>> {
         let routes = self.1.clone();
         Box::pin(self.0.start(builder).map_ok(move |Started { handle: fleet, .. }| Started {
             handle: fleet.node().clone(),
-            states: StartedStates::Catalog(fleet.node().clone(), fleet.untyped(), routes(fleet)),
+            states: StartedStates::Catalog(
+                fleet.node().clone(),
+                fleet.untyped(),
+                routes(fleet.clone()),
+                tables::of_groups(fleet),
+            ),
         }))
     }
 
@@ -206,6 +225,10 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
 
     fn has_groups(&self) -> bool {
         true
+    }
+
+    fn dump_tables(&self) -> Option<DumpTables> {
+        tables::dump_of::<S>()
     }
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, Fleet<S>>, StartError>> {

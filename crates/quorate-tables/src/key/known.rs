@@ -7,7 +7,7 @@ use std::num::NonZero;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use quorate_node::Time;
+use quorate_node::{Failed, Time};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -152,6 +152,18 @@ macro_rules! tuples {
                 let ($first, $($rest),*) = self;
                 $first.encode_key(encoder);
                 $($rest.encode_key(encoder);)*
+            }
+
+            fn encode_prefix(elements: &[&str], encoder: &mut KeyEncoder) -> Result<(), Failed> {
+                let Some((first, rest)) = elements.split_first() else { return Ok(()) };
+                serde_json::from_str::<$first>(first)?.encode_key(encoder);
+                if rest.is_empty() {
+                    return Ok(());
+                }
+                if elements.len() > [stringify!($first), $(stringify!($rest)),*].len() {
+                    return Err("it has more elements than the key".into());
+                }
+                <($($rest,)*)>::encode_prefix(rest, encoder)
             }
         }
         tuples!($($rest)*);

@@ -7,7 +7,7 @@ mod stock;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_node::disk::AppliedEntry;
+use quorate_node::disk::{AppliedEntry, Mark};
 use quorate_node::events::FeedError;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use self::stock::{Command, EVENTS_KEPT, Items, Refusal, Release, item, items, v0, v1, v2};
 use super::*;
 use crate::events::EventRow;
-use crate::{Cursor, KEY_BYTES_MAX};
+use crate::{Cursor, KEY_BYTES_MAX, Rejection};
 
 /// One member.
 struct Replica<M: TableMachine> {
@@ -41,7 +41,10 @@ impl<M: Release> Replica<M> {
         let entry = AppliedEntry {
             index: self.index,
             time: Time::default(),
-            schema_version: mark,
+            mark: mark.map(|schema_version| Mark {
+                schema_version,
+                schema_digest: Tables::<M>::schema_digest(schema_version),
+            }),
             migration_step: step,
         };
         let mut response = None;
@@ -238,6 +241,8 @@ fn a_new_index_is_an_error_until_it_is_filled_and_a_duplicate_names_its_rows() {
         text(&replica).starts_with("the unique index `by_sku` waits until all members have schema version 1")
     );
     replica.step(1, 0);
+    // The rewrite comes first.
+    replica.step(1, 4);
     replica.step(1, 2);
     assert!(text(&replica).starts_with("the unique index `by_sku` has passed 2 rows so far"));
 
@@ -253,6 +258,24 @@ fn a_new_index_is_an_error_until_it_is_filled_and_a_duplicate_names_its_rows() {
     replica.run(Some(1), put(1, "z", &[])).unwrap();
     assert_eq!(replica.migrate(), None);
     assert_eq!(v1::Stock::check(&replica.tables.view()), ["by_tag", "by_sku", "slugs"]);
+}
+
+#[test]
+fn the_last_step_covers_the_rows_that_commands_in_flight_append() {
+    let mut replica = with_items(&["a", "b"]).restart::<v1::Stock>();
+    for id in 3..6 {
+        let step = replica.tables.migration_step().unwrap();
+        replica.run(Some(1), put(id, id, &[])).unwrap();
+        replica.step(1, step.rows);
+    }
+    assert_eq!(replica.tables.migration().unwrap(), None);
+}
+
+#[test]
+fn the_digest_of_a_schema_version_stays() {
+    let digests = [0, 1].map(Tables::<v1::Stock>::schema_digest);
+    assert_eq!([0, 1].map(Tables::<v2::Stock>::schema_digest), digests);
+    assert_eq!(digests, [Some(3_837_520_866), Some(2_245_306_394)]);
 }
 
 #[test]
@@ -338,7 +361,8 @@ fn events_are_kept_by_their_age_or_their_size() {
         let mut rows = Replica::<v0::Stock>::new().tables.view().stored;
         EventLog::after(0).write(&mut rows).unwrap();
         for index in 1..100 {
-            let row = EventRow::of(index, Time::from_millis(index * 1000), &vec!["x".repeat(1100)]).unwrap();
+            let encoded = quorate_codec::encode(&vec!["x".repeat(1100)]).unwrap();
+            let row = EventRow::new(index, Time::from_millis(index * 1000), 1, &encoded.bytes);
             EventLog::append(&mut rows, vec![row], retention).unwrap();
         }
         assert_eq!(events::read::<String>(&rows, 0, 99), Err(FeedError::Missed { after: 0, oldest }));
@@ -347,13 +371,13 @@ fn events_are_kept_by_their_age_or_their_size() {
     }
 }
 
-/// It has an index that is ready, one that has failed, a rewrite that is half done, and events. `REWRITE=1` writes it.
+/// It has an index that is ready, one that has failed, a rewrite, and events. `REWRITE=1` writes it.
 #[test]
 fn the_golden_snapshot_of_format_2_is_read_and_no_damage_to_it_panics() {
     let mut replica = with_items(&["a", "b", "a", "c"]).restart::<v1::Stock>();
     replica.run(Some(1), Command::Take(vec![2])).unwrap();
     replica.step(1, 4);
-    replica.step(1, 0);
+    replica.step(1, 4);
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/snapshot-2");
     if std::env::var_os("REWRITE").is_some() {
         std::fs::write(&path, replica.snapshot()).unwrap();

@@ -24,12 +24,12 @@ const FORMAT: u8 = 1;
 /// 2. An index is being cleared exactly if its versions have ended.
 #[derive(Clone, Default)]
 pub(crate) struct InForce {
-    /// Whether a [marked](quorate_node::disk::AppliedEntry::schema_version) entry was applied. From then on, refusals are rolled back, and
+    /// Whether a [marked](quorate_node::disk::Mark) entry was applied. From then on, refusals are rolled back, and
     /// events are stored. That includes an entry without the mark, from a node that has not heard of cluster version 6 yet.
     pub(crate) is_marked: bool,
     /// The greatest schema version of those entries.
     pub(crate) version: u32,
-    /// By first version and name. That is the order of rewrites, so it must not depend on the order of the declarations.
+    /// In the order of [`Schema::upkeep_by_version`].
     pub(crate) upkeep: Vec<ActiveUpkeep>,
 }
 
@@ -196,7 +196,7 @@ impl ActiveUpkeep {
 }
 
 impl Phase {
-    /// Whether an index has all entries of the row with this name, and gets its new ones.
+    /// Whether the upkeep has reached the row with this name, and follows its writes.
     pub(crate) fn covers(&self, row: &[u8]) -> bool {
         match self {
             Self::Filling(progress) | Self::Failed(progress, _) => row < progress.next.as_slice(),

@@ -9,7 +9,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use super::{Function, Upkeep, Versions};
-use crate::key::{EncodedKey, KEY_BYTES_MAX, position_of};
+use crate::key::{EncodedKey, KEY_BYTES_MAX, NameRange, position_of};
 use crate::row::{AnyRow, RowContent};
 use crate::table::{Declaration, Declared};
 use crate::{AnyTable, Error, Key, Rejection, Table, Value};
@@ -101,7 +101,8 @@ where
 
     /// As [`UnlistedTable::listed`](crate::UnlistedTable::listed).
     pub const fn listed(&'static self) -> Index<R::Item, Table<K, V>, IS_UNIQUE> {
-        let function = Function::Index { keys: self, is_unique: IS_UNIQUE };
+        let function =
+            Function::Index { keys: self, select: NameRange::selected::<R::Item>, is_unique: IS_UNIQUE };
         let upkeep = Upkeep { name: self.name, table: self.table, versions: self.versions, function };
         Index { upkeep, types: PhantomData }
     }
@@ -122,7 +123,7 @@ where
 
 /// The names of the entries of a row, sorted and each once. A rewrite has none.
 pub(crate) fn entry_names(upkeep: &Upkeep, row_name: &[u8], row: &dyn AnyRow) -> Result<Vec<Vec<u8>>, Error> {
-    let Function::Index { keys, is_unique } = upkeep.function else { return Ok(Vec::new()) };
+    let Function::Index { keys, is_unique, .. } = upkeep.function else { return Ok(Vec::new()) };
     let mut names = keys.keys(row)?;
     for name in &mut names {
         if !is_unique {

@@ -55,6 +55,8 @@ pub(crate) fn raise(writer: &mut Writer, version: u32) -> Result<bool, Error> {
         has_changed = true;
     }
 
+    // The unique index at which a rewrite has failed may be gone now.
+    new.upkeep.iter_mut().for_each(ActiveUpkeep::resume);
     end_rewrites(&mut new);
     writer.set_in_force(new)?;
     Ok(has_changed)
@@ -101,12 +103,13 @@ pub(crate) fn next_step(view: &View) -> Result<MigrationStep, Error> {
         return Ok(MigrationStep { rows: 0, frees_space: true });
     };
 
-    let mut rows = 0;
+    // Near the end of the table, the step must also cover the rows that commands in flight append. Otherwise it would never catch up.
+    let mut rows = STEP_ROWS_MAX;
     let mut bytes = 0;
-    for stored in rows_from(view, active.declared, progress) {
-        rows += 1;
+    for (count, stored) in (1..STEP_ROWS_MAX).zip(rows_from(view, active.declared, progress)) {
         bytes += stored.map_err(Error::local)?.value.len();
-        if rows == STEP_ROWS_MAX || bytes >= STEP_BYTES {
+        if bytes >= STEP_BYTES {
+            rows = count;
             break;
         }
     }
@@ -169,7 +172,7 @@ fn migrate_row(writer: &mut Writer, upkeep: &Upkeep, is_clearing: bool, stored: 
     } else if upkeep.is_index() {
         writer.update_index(upkeep, &stored.key, None, Some(&*row))
     } else {
-        writer.put(&mut *row)
+        writer.rewrite(upkeep, &mut *row)
     }
 }
 

@@ -9,8 +9,8 @@ use crate::{AnyTable, Key, Table, Value};
 
 /// Brings all rows of a table into a new form, while commands go on. Declare it in [`tables!`](crate::tables).
 ///
-/// Once all members run its schema version, its function changes each row that a command puts, and the leader passes the old rows to it in
-/// steps. So when the rewrite [is ready](crate::View::is_ready), all rows have the new form, also those of old commands.
+/// Once all members run its schema version, the leader passes the old rows to its function in steps. From then on, the function also
+/// changes each such row that a command puts. So when the rewrite [is ready](crate::View::is_ready), all rows have the new form, also those of old commands.
 ///
 /// ```
 /// # use quorate_tables::{Rewrite, Table, tables};

@@ -516,6 +516,10 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
     const COMMAND_VERSION: u32 = S::COMMAND_VERSION;
     const SCHEMA_VERSION: Option<u32> = S::SCHEMA_VERSION;
 
+    fn schema_digest(version: u32) -> Option<u32> {
+        S::schema_digest(version)
+    }
+
     /// Command versions are those of `S`. Nodes report the catalog's own [`VERSION`] separately, in their status.
     fn command_version(_change: &CatalogCommand) -> u32 {
         0

@@ -7,6 +7,7 @@
 pub(crate) mod import;
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
+pub(crate) mod states;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -20,7 +20,7 @@ use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::runtime::migrating::MigratingReplicas;
 use crate::proposals::Proposals;
 use crate::proposals::timers::{PAUSE_FAILED, PAUSE_MIN};
-use crate::state::application::command::LogCommand;
+use crate::state::application::command::{LogCommand, Mark};
 
 /// Maximum steps of a node in flight. Each keeps a worker busy on every replica of its group.
 const STEPS_IN_FLIGHT_MAX: usize = 4;
@@ -57,9 +57,9 @@ impl MigrationTask {
         loop {
             let ids = self.replicas.ids();
             *self.alarm.lock() = self.alarm_about(&ids);
-            let marked = self.proposals.marked_version();
+            let mark = self.proposals.mark();
             for &id in &ids {
-                if self.can_advance(id, marked) && running.insert(id) {
+                if self.can_advance(id, mark) && running.insert(id) {
                     migrations.push(self.migrate(id));
                 }
             }
@@ -88,7 +88,7 @@ impl MigrationTask {
         let (group, migration) =
             migrations.min_by_key(|(group, migration)| (!migration.has_failed, *group))?;
 
-        let mut alarm = migration.alarm(self.proposals.marked_version());
+        let mut alarm = migration.alarm(self.proposals.mark());
         alarm.text = match ids.len() {
             1 => format!("in group {group}, {}", alarm.text),
             count => {
@@ -98,14 +98,14 @@ impl MigrationTask {
         Some(alarm)
     }
 
-    fn can_advance(&self, id: ReplicaId, marked: Option<u32>) -> bool {
+    fn can_advance(&self, id: ReplicaId, mark: Option<Mark>) -> bool {
         let migration = self.replicas.get(id).and_then(|state| state.migration());
-        migration.is_some_and(|migration| migration.can_advance(marked))
+        migration.is_some_and(|migration| migration.can_advance(mark))
     }
 
     /// Writes steps until none is left, or one fails. The status of the group then says why it commits nothing.
     async fn migrate(&self, id: ReplicaId) -> ReplicaId {
-        while self.can_advance(id, self.proposals.marked_version()) {
+        while self.can_advance(id, self.proposals.mark()) {
             match Box::pin(self.step(id)).await {
                 Ok(true) => sleep(PAUSE_MIN).await,
                 Ok(false) => break,
@@ -124,9 +124,9 @@ impl MigrationTask {
         let Some(state) = self.replicas.get(id) else { return Ok(false) };
         let step = Host::default().blocking(move || state.migration_step()).await??;
 
-        let Some(version) = self.proposals.marked_version() else { return Ok(false) };
+        let Some(mark) = self.proposals.mark() else { return Ok(false) };
         let mut command = LogCommand::migrate(step);
-        command.mark(version);
+        command.mark(mark);
         Ok(propose_unadmitted(&self.requests, id, command, step.frees_space, self.within).await)
     }
 }

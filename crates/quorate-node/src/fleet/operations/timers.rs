@@ -117,6 +117,9 @@ impl TimerTask {
             None => return Ok(true),
         };
         self.preparer.check_readers(&command)?;
+        if let Some(mark) = self.preparer.node.proposals.mark().filter(|_| command.is_wake()) {
+            command.mark(mark);
+        }
         self.preparer.prepare(&mut command, self.within).await?;
         Ok(propose_unadmitted(&self.requests, to, command, true, self.within).await)
     }

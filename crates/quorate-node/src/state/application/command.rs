@@ -185,6 +185,8 @@ pub struct LogCommand<P = Bytes> {
     pub(crate) format: Encoding,
     /// The oldest command version with which a program reads the payload.
     pub(crate) version: u32,
+    /// See [`Mark::schema_digest`].
+    pub(crate) schema_digest: Option<u32>,
     pub(crate) payload: P,
 }
 
@@ -193,9 +195,27 @@ pub struct LogCommand<P = Bytes> {
 struct StoredCommand<P> {
     envelope: u8,
     request: Option<CallerRequest>,
-    format: Encoding,
+    format: StoredEncoding,
     version: u32,
     payload: P,
+}
+
+/// Without a digest, it has the bytes of its [`Encoding`], which older releases read.
+#[derive(Serialize, Deserialize)]
+enum StoredEncoding {
+    Postcard,
+    Json,
+    Named,
+    WithSchemaDigest(u32, Encoding),
+}
+
+/// What a proposer knows of the tables of all members. See [`LogCommand::mark`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    /// The schema version that all members know.
+    pub schema_version: u32,
+    /// Identifies the indexes that the proposer declares for that version. `None` if its state is not on tables.
+    pub schema_digest: Option<u32>,
 }
 
 /// The request of a caller. The log may hold several copies of its command, and only the first is applied.
@@ -250,18 +270,20 @@ impl LogCommand {
             request: None,
             format: Encoding::Postcard,
             version: 0,
+            schema_digest: None,
             payload,
         }
     }
 
-    /// Records that the cluster has version 6, and that all members know this schema version.
+    /// Records that the cluster has version 6, and that all members know a schema version.
     ///
     /// From its first marked command on, a state on tables rolls refusals back, stores events, and keeps up the indexes of that schema
     /// version. The cluster version itself could not decide that: a group does not know it, and a replay meets old entries after a raise.
     /// The commands of other states are marked too, because a program on tables may later replay them.
-    pub(crate) fn mark(&mut self, schema_version: u32) {
+    pub(crate) fn mark(&mut self, mark: Mark) {
         self.is_marked = true;
-        self.version = self.version.max(schema_version);
+        self.version = self.version.max(mark.schema_version);
+        self.schema_digest = mark.schema_digest;
     }
 
     /// The same in an envelope of the oldest version, whose `request` is always `None`.
@@ -337,7 +359,13 @@ impl LogCommand {
 
 impl<P: Serialize> Serialize for LogCommand<P> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { envelope, is_marked, request, format, version, ref payload } = *self;
+        let Self { envelope, is_marked, request, format, version, schema_digest, ref payload } = *self;
+        let format = match (schema_digest, format) {
+            (Some(digest), format) => StoredEncoding::WithSchemaDigest(digest, format),
+            (None, Encoding::Postcard) => StoredEncoding::Postcard,
+            (None, Encoding::Json) => StoredEncoding::Json,
+            (None, Encoding::Named) => StoredEncoding::Named,
+        };
         let envelope = if is_marked { envelope | ENVELOPE_MARK } else { envelope };
         StoredCommand { envelope, request, format, version, payload }.serialize(serializer)
     }
@@ -347,8 +375,22 @@ impl<'de, P: Deserialize<'de>> Deserialize<'de> for LogCommand<P> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let StoredCommand { envelope, request, format, version, payload } =
             StoredCommand::deserialize(deserializer)?;
+        let (schema_digest, format) = match format {
+            StoredEncoding::WithSchemaDigest(digest, format) => (Some(digest), format),
+            StoredEncoding::Postcard => (None, Encoding::Postcard),
+            StoredEncoding::Json => (None, Encoding::Json),
+            StoredEncoding::Named => (None, Encoding::Named),
+        };
         let is_marked = envelope & ENVELOPE_MARK != 0;
-        Ok(Self { envelope: envelope & !ENVELOPE_MARK, is_marked, request, format, version, payload })
+        Ok(Self {
+            envelope: envelope & !ENVELOPE_MARK,
+            is_marked,
+            request,
+            format,
+            version,
+            schema_digest,
+            payload,
+        })
     }
 }
 

@@ -15,12 +15,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::time::Time;
-use crate::state::application::command::{Format, LogCommand, SessionReply};
+use crate::state::application::command::{Format, LogCommand, Mark, SessionReply};
 use crate::state::application::digest::{BY_NAME, write_digest};
 use crate::state::application::erased::{ApplyPoint, answer};
 use crate::state::application::error::StateError;
 use crate::state::application::migration::{Migration, MigrationStep};
 use crate::state::application::state_machine::{Snapshot, StateMachine};
+use crate::state::application::table_query::{PrintRow, TableQuery, TableResult};
 
 /// Any error. `?` turns the errors of a storage engine into it.
 pub type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -201,9 +202,15 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
         Ok(read())
     }
 
-    /// For `quorate-tables`: the greatest [`AppliedEntry::schema_version`] that changes the state. At most `COMMAND_VERSION`.
+    /// For `quorate-tables`: the greatest [`Mark::schema_version`] that changes the state. At most `COMMAND_VERSION`.
     #[doc(hidden)]
     const SCHEMA_VERSION: Option<u32> = None;
+
+    /// The [digest](crate::disk::Mark::schema_digest) of a schema version.
+    #[doc(hidden)]
+    fn schema_digest(_version: u32) -> Option<u32> {
+        None
+    }
 
     /// The work that this program has left to do on the data. Is called after each batch, and may run beside the next one.
     #[doc(hidden)]
@@ -215,6 +222,18 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     fn migration_step(&self) -> Result<MigrationStep, Failed> {
         Err("this state has no migration".into())
+    }
+
+    /// Answers an operator, if [`SCHEMA_VERSION`](Self::SCHEMA_VERSION) is set. Blocks.
+    #[doc(hidden)]
+    fn read_tables(&self, _query: TableQuery) -> TableResult {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Prints the rows of a snapshot, if [`SCHEMA_VERSION`](Self::SCHEMA_VERSION) is set. Blocks.
+    #[doc(hidden)]
+    fn dump_tables(_snapshot: &mut dyn Read, _print: PrintRow<'_>) -> Result<(), Failed> {
+        Err("this state has no tables".into())
     }
 
     /// Whether the storage engine can use the files of a simulated host, where the faults of a test cluster reach it.
@@ -301,8 +320,8 @@ pub struct AppliedEntry {
     pub index: u64,
     /// The cluster time up to this entry.
     pub time: Time,
-    /// The version that all members knew when it was proposed. `None` before cluster version 6.
-    pub schema_version: Option<u32>,
+    /// `None` before cluster version 6.
+    pub mark: Option<Mark>,
     /// Set if it is neither a command nor a timer.
     pub migration_step: Option<MigrationStep>,
 }
@@ -364,7 +383,10 @@ impl<'a, S: DiskStateMachine> Batch<'a, S> {
             let entry = AppliedEntry {
                 index: at.index,
                 time: at.time.unwrap_or_default(),
-                schema_version: command.is_marked.then_some(command.version),
+                mark: command.is_marked.then_some(Mark {
+                    schema_version: command.version,
+                    schema_digest: command.schema_digest,
+                }),
                 migration_step: command.migration_step(),
             };
             let apply =
@@ -520,6 +542,18 @@ impl<S: DiskStateMachine> StateMachine for Disk<S> {
 
     fn guard_read<T>(&self, read: impl FnOnce() -> T) -> Result<T, String> {
         S::guard_read(self, read)
+    }
+
+    fn schema_digest(version: u32) -> Option<u32> {
+        S::schema_digest(version)
+    }
+
+    fn read_tables(&self, query: TableQuery) -> TableResult {
+        S::read_tables(self, query)
+    }
+
+    fn dump_tables(snapshot: &mut dyn Read, print: PrintRow<'_>) -> Result<(), Failed> {
+        S::dump_tables(snapshot, print)
     }
 
     fn memory_bytes(&self) -> Option<u64> {

@@ -46,6 +46,11 @@ pub trait UntypedStateMachine: Send + Sync + 'static {
         None
     }
 
+    /// See [`StateMachine::schema_digest`].
+    fn schema_digest(&self, _version: u32) -> Option<u32> {
+        None
+    }
+
     /// Checks that the state machine can read a command.
     ///
     /// # Errors
@@ -305,6 +310,10 @@ impl<S: StateMachine> UntypedStateMachine for ApplicationState<S> {
 
     fn schema_version(&self) -> Option<u32> {
         S::SCHEMA_VERSION
+    }
+
+    fn schema_digest(&self, version: u32) -> Option<u32> {
+        S::schema_digest(version)
     }
 
     fn check(&self, command: &LogCommand) -> Result<(), String> {

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::alarm::{Alarm, AlarmKind};
-use crate::state::application::command::{LogCommand, decode, encode};
+use crate::state::application::command::{LogCommand, Mark, decode, encode};
 
 /// The envelope of a step. Its payload is a [`MigrationStep`] in postcard. From cluster version 6.
 const ENVELOPE_MIGRATION: u8 = 13;
@@ -32,14 +32,14 @@ pub struct MigrationStep {
 }
 
 impl Migration {
-    /// Whether a step has an effect while commands are [marked](LogCommand::mark) with this version.
-    pub(crate) fn can_advance(&self, marked: Option<u32>) -> bool {
-        self.step_version.zip(marked).is_some_and(|(needed, marked)| needed <= marked)
+    /// Whether a step has an effect while commands get this mark.
+    pub(crate) fn can_advance(&self, mark: Option<Mark>) -> bool {
+        self.step_version.zip(mark).is_some_and(|(needed, mark)| needed <= mark.schema_version)
     }
 
-    pub(crate) fn alarm(&self, marked: Option<u32>) -> Alarm {
+    pub(crate) fn alarm(&self, mark: Option<Mark>) -> Alarm {
         let kind = if self.has_failed { AlarmKind::MigrationFailed } else { AlarmKind::Migration };
-        let condition = if marked.is_none() { "; that also needs cluster version 6" } else { "" };
+        let condition = if mark.is_none() { "; that also needs cluster version 6" } else { "" };
         Alarm::new(kind, format!("{}{condition}", self.text))
     }
 }

@@ -14,6 +14,7 @@ use crate::state::application::command::Format;
 use crate::state::application::digest::{BY_NAME, program_id, write_digest};
 use crate::state::application::layout::ValueLayout;
 use crate::state::application::serde_snapshot::{self, Scratch};
+use crate::state::application::table_query::{PrintRow, TableQuery, TableResult};
 
 /// A state that is replicated by applying the same commands in the same order on every node.
 ///
@@ -249,6 +250,24 @@ pub trait StateMachine: Snapshot {
     /// As [`DiskStateMachine::SCHEMA_VERSION`](crate::DiskStateMachine::SCHEMA_VERSION).
     #[doc(hidden)]
     const SCHEMA_VERSION: Option<u32> = None;
+
+    /// The [digest](crate::disk::Mark::schema_digest) of a schema version.
+    #[doc(hidden)]
+    fn schema_digest(_version: u32) -> Option<u32> {
+        None
+    }
+
+    /// Answers an operator, if [`SCHEMA_VERSION`](Self::SCHEMA_VERSION) is set. Blocks.
+    #[doc(hidden)]
+    fn read_tables(&self, _query: TableQuery) -> TableResult {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Prints the rows of a snapshot, if [`SCHEMA_VERSION`](Self::SCHEMA_VERSION) is set. Blocks.
+    #[doc(hidden)]
+    fn dump_tables(_snapshot: &mut dyn io::Read, _print: PrintRow<'_>) -> Result<(), crate::Failed> {
+        Err("this state has no tables".into())
+    }
 
     /// Whether the state has a clock. For [`Disk`](crate::Disk), which gets the time in another way.
     #[doc(hidden)]

@@ -38,9 +38,9 @@ impl<L: RaftCommittedLeaderId> NodeEntry<L> {
         else {
             return None;
         };
-        let LogCommand { envelope, is_marked, request, format, version, payload } = command;
+        let LogCommand { envelope, is_marked, request, format, version, schema_digest, payload } = command;
         let payload = bytes.slice_ref(payload);
-        let command = LogCommand { envelope, is_marked, request, format, version, payload };
+        let command = LogCommand { envelope, is_marked, request, format, version, schema_digest, payload };
         Some(Self { bytes: Some(bytes.clone()), ..Self::new(log_id, EntryPayload::Normal(command)) })
     }
 
