@@ -181,8 +181,10 @@ fn a_leader_does_not_count_on_the_space_of_a_voter_whose_log_hangs() {
     let nodes = fleet(&world, [1, 2, 3]);
     let (process, first) = &nodes[0];
     let created = world.block_in(process, async {
-        first.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
-        replica(first, 1, |status| status.leader == Some(1)).await;
+        for group in [1, 2] {
+            first.create(group, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+            replica(first, group, |status| status.leader == Some(1)).await;
+        }
     });
     created.unwrap();
 
@@ -202,6 +204,11 @@ fn a_leader_does_not_count_on_the_space_of_a_voter_whose_log_hangs() {
     world.machine(address(3)).disk("/").set_capacity(Some(0));
     let refused = last_of_ten_writes();
     assert!(matches!(refused, Err(GroupError::NoSpace { .. })), "{refused:?}");
+
+    // This group has been idle, so only the voter itself can tell that it would not store an entry.
+    let first_write = world
+        .block_in(process, async { first.with_timeout(TIMEOUT).group(2).propose("first".to_owned()).await });
+    assert!(matches!(first_write, Some(Err(GroupError::NoSpace { .. }))), "{first_write:?}");
 }
 
 /// Nothing is committed after the second fault, so the hanging voter lacks no committed entry.

@@ -160,6 +160,9 @@ impl LinkResponse {
     pub(crate) const MEMORY_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Conflict };
     pub(crate) const KEYS_FULL: Self = Self::Replica { number: 0, response: ReplicaResponse::Matched(None) };
 
+    /// Comes with [`DISK_HANGS`](Self::DISK_HANGS) if the node stores no entries. If only another folder hangs, it goes on storing them.
+    pub(crate) const LOG_HANGS: Self = Self::Replica { number: 0, response: ReplicaResponse::Coalesced };
+
     /// As [`LinkRequest::is_heartbeat`].
     pub(crate) fn is_heartbeat(&self) -> bool {
         matches!(

@@ -783,6 +783,7 @@ impl FleetDriver {
         let disk_hangs = hanging.iter().any(|folder| folder.path == GROUPS);
         let is_stalled = self.disk_waits_since.is_some_and(|since| disk_hangs || *now >= since + stuck_after);
         links.own_disk_hangs = is_stalled || !hanging.is_empty();
+        links.own_log_hangs = is_stalled;
         links.own_disk_is_slow = self.eligibility.slow_folders().iter().any(|folder| folder.path == GROUPS);
 
         if self.context.is_stalled != is_stalled {

@@ -80,6 +80,7 @@ pub(crate) struct Links {
     numbers: u64,
     pub(crate) messages_sent: u64,
     pub(crate) own_disk_hangs: bool,
+    pub(crate) own_log_hangs: bool,
     pub(crate) own_disk_is_slow: bool,
     pub(crate) own_memory_is_full: bool,
     pub(crate) own_keys_are_full: bool,
@@ -93,7 +94,9 @@ pub(crate) struct NodeHealth {
     pub(crate) is_full: bool,
     pub(crate) lacks_memory: bool,
     pub(crate) are_keys_full: bool,
+    /// Any of its folders hangs.
     pub(crate) hangs: bool,
+    pub(crate) log_hangs: bool,
     /// It loads states after its start, it is stopping, or its disk is too slow to win the election after a transfer.
     pub(crate) declines_transfers: bool,
 }
@@ -218,6 +221,7 @@ impl Links {
             numbers: 0,
             messages_sent: 0,
             own_disk_hangs: false,
+            own_log_hangs: false,
             own_disk_is_slow: false,
             own_memory_is_full: false,
             own_keys_are_full: false,
@@ -594,6 +598,9 @@ impl Links {
         }
         if self.own_disk_hangs {
             self.respond(stream, &LinkResponse::DISK_HANGS);
+        }
+        if self.own_log_hangs {
+            self.respond(stream, &LinkResponse::LOG_HANGS);
         }
         if self.own_memory_is_full {
             self.respond(stream, &LinkResponse::MEMORY_FULL);

@@ -125,6 +125,7 @@ impl FleetDriver {
             }
             _ if response == LinkResponse::DISK_FULL => link.reported.is_full = true,
             _ if response == LinkResponse::DISK_HANGS => link.reported.hangs = true,
+            _ if response == LinkResponse::LOG_HANGS => link.reported.log_hangs = true,
             _ if response == LinkResponse::MEMORY_FULL => link.reported.lacks_memory = true,
             _ if response == LinkResponse::KEYS_FULL => link.reported.are_keys_full = true,
             _ if response == LinkResponse::DECLINES_TRANSFERS => link.reported.declines_transfers = true,

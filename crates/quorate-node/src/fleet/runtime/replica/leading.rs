@@ -45,8 +45,6 @@ struct Follower {
     /// Whether the peer had no space for the last entries or snapshot, and how often in a row that or a failed snapshot has happened.
     lacks_space: bool,
     refusals: u32,
-    /// When it was first sent entries since it last stored some.
-    owes_since: Option<Time>,
     /// When it has last declined a leadership transfer.
     declined: Option<Time>,
     snapshot_transfer: Option<Box<SnapshotTransfer>>,
@@ -287,19 +285,7 @@ impl Leading {
         if let Some(peer) = self.peer(replica_id) {
             peer.lacks_space = false;
             peer.refusals = 0;
-            peer.owes_since = None;
         }
-    }
-
-    pub(super) fn note_entries_sent(&mut self, now: Time, replica_id: ReplicaId) {
-        if let Some(peer) = self.peer(replica_id) {
-            peer.owes_since.get_or_insert(now);
-        }
-    }
-
-    /// Since when a peer has stored none of the entries that it was sent.
-    pub(super) fn owes_since(&self, replica_id: ReplicaId) -> Option<Time> {
-        self.peers.iter().find(|peer| peer.replica_id == replica_id)?.owes_since
     }
 
     /// When a peer has last declined a leadership transfer.
@@ -398,7 +384,6 @@ impl Follower {
             paused_until: None,
             lacks_space: false,
             refusals: 0,
-            owes_since: None,
             declined: None,
             snapshot_transfer: None,
         }

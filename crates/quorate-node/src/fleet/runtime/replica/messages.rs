@@ -119,9 +119,6 @@ impl GroupReplica {
         if !self.core.sent(&peer, &ticket, first + entries.len() as u64, bytes) {
             return;
         }
-        if !entries.is_empty() {
-            self.leading.note_entries_sent(context.now, peer);
-        }
         context.links.send_raft_request(
             self.key(),
             peer,

@@ -131,13 +131,8 @@ impl<'a> GroupSpace<'a> {
         if self.is_full(context, voter) {
             return Some(false);
         }
-
-        // A voter whose log hangs still responds to heartbeats. One on which only another folder hangs goes on storing entries.
-        let is_overdue = |since| !is_recent(self.core, context.now, Some(since));
-        let stands_still = context.links.health(voter.node).hangs
-            && progress.matched() < self.core.log().last()
-            && self.leading.owes_since(voter).is_some_and(is_overdue);
-        (!stands_still).then_some(true)
+        // A voter whose log hangs still responds to heartbeats.
+        (!context.links.health(voter.node).log_hangs).then_some(true)
     }
 
     /// A voter that does not respond although its node is reachable would not respond to another leader either.
