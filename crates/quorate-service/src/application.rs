@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::Router;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
-use quorate_node::disk::TableAnswer;
 use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::membership::ClusterId;
@@ -19,7 +18,6 @@ use crate::access::{AccessError, Digest, Token, TokenId, Tokens};
 use crate::config::StatePlace;
 use crate::http::app::App;
 use crate::http::error::ApiError;
-use crate::service::tables::{TableRequest, no_tables};
 
 /// An application whose node does not run yet.
 pub trait Application: Send + Sync + 'static {
@@ -131,16 +129,6 @@ pub trait Hosted: Send + Sync + 'static {
     #[doc(hidden)]
     fn import(&self, _backup: File, _timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
         no_import()
-    }
-
-    /// Answers the commands `tables` and `rows` within this time.
-    #[doc(hidden)]
-    fn read_tables(
-        &self,
-        _request: TableRequest,
-        _limit: Duration,
-    ) -> BoxFuture<'_, Result<TableAnswer, ApiError>> {
-        Box::pin(std::future::ready(Err(no_tables())))
     }
 
     /// Runs the background work of the application. Returns only if that fails, with the cause.

@@ -8,7 +8,6 @@ use axum::routing::post;
 use axum::{Json, Router};
 use quorate_host::Host;
 use quorate_node::address::check_address;
-use quorate_node::disk::TableAnswer;
 use quorate_node::membership::{Member, MemberKind, MembershipError};
 use quorate_node::monitoring::QuorumStatus;
 use quorate_node::sessions::RequestId;
@@ -29,7 +28,6 @@ use crate::api::{
 use crate::application::{TokenChange, TokenRequest};
 use crate::groups::scope::GroupSet;
 use crate::path_prefix::without_prefix;
-use crate::service::tables::TableRequest;
 
 type Answer<T> = Result<Json<T>, ApiError>;
 
@@ -53,7 +51,6 @@ pub(super) fn routes() -> Router<App> {
         .route("/verify", post(verify::verify))
         .route("/verify-groups", post(verify::verify_groups))
         .route("/refill", post(verify::refill))
-        .route("/read-tables", post(read_tables))
         .route("/create-token", post(create_token))
         .route("/revoke-token", post(revoke_token))
         .route("/list-tokens", post(list_tokens))
@@ -99,16 +96,6 @@ pub(super) async fn quorum(
         quorum.explanation = explained.map_err(ApiError::failed)?;
     }
     Ok(Json(quorum))
-}
-
-async fn read_tables(
-    State(app): State<App>,
-    _: Admin,
-    headers: HeaderMap,
-    JsonBody(request): JsonBody<TableRequest>,
-) -> Answer<TableAnswer> {
-    let limit = time_limit(&headers)?.unwrap_or(Duration::MAX);
-    Ok(Json(app.hosted.read_tables(request, limit).await?))
 }
 
 async fn init(TimedNode(node): TimedNode) -> Answer<Done> {

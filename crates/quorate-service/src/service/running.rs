@@ -10,7 +10,6 @@ use axum::http::Method;
 use axum::middleware::from_fn;
 use futures_util::future::BoxFuture;
 use quorate_host::fs::File;
-use quorate_node::disk::TableAnswer;
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::recovery::BackupError;
 use quorate_node::{Node, StateMachine};
@@ -19,7 +18,7 @@ use tokio::task::JoinSet;
 use super::relay::GroupReads;
 use super::state::{ServedStates, StateRoutes};
 use super::storage::{Started, StartedStates};
-use super::tables::{TableReader, TableRequest};
+use super::tables::{self, TableReader};
 use super::tokens::MetadataTokens;
 use super::{Service, ServiceParts, state};
 use crate::access::{AccessError, TokenRole};
@@ -99,7 +98,9 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
             let own = all.iter().map(|routes| routes(handle.clone()).layer(from_fn(report_ignored)));
             own.fold(first, Router::merge).layer(DefaultBodyLimit::max(JSON_BYTES_MAX))
         };
+        let of_tables = service.storage.dump_tables().map(|_| tables::router(self.tables.clone(), app));
         guard(merged(&service.routes, of_state), app, terms)
+            .merge(of_tables.unwrap_or_default())
             .merge(public(merged(&service.public_routes, Router::new()), app))
     }
 
@@ -129,14 +130,6 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Hosted for RunningServic
     fn import(&self, backup: File, timeout: Duration) -> BoxFuture<'_, Result<Restored, BackupError>> {
         let Some(fleet) = &self.fleet else { return no_import() };
         (self.service.import)(&self.handle, fleet.with_timeout(timeout), backup)
-    }
-
-    fn read_tables(
-        &self,
-        request: TableRequest,
-        limit: Duration,
-    ) -> BoxFuture<'_, Result<TableAnswer, ApiError>> {
-        self.tables.read(request, limit)
     }
 
     fn work(&self) -> BoxFuture<'_, String> {

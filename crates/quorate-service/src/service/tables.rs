@@ -4,6 +4,9 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
+use axum::routing::post;
+use axum::{Json, Router};
 use futures_util::future::BoxFuture;
 use quorate_codec::json::Source;
 use quorate_node::disk::{PrintRow, TableAnswer, TableQuery};
@@ -14,13 +17,18 @@ use serde::{Deserialize, Serialize};
 use super::reads::{LocalState, QueryRead, ReadHandler, ReadHandlers, StateRead, query_handler};
 use super::relay::{GroupReads, RelayShare, SERVICE_CHANNEL};
 use super::state::ServedStates;
+use crate::access::TokenRole;
+use crate::http::app::{App, time_limit};
+use crate::http::authorize::Admin;
 use crate::http::error::ApiError;
+use crate::http::json::JsonBody;
+use crate::http::routes::{Terms, guard};
 use crate::value_body::ValueBody;
 
 /// The body of `POST /v1/admin/read-tables`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TableRequest {
+pub(crate) struct TableRequest {
     /// Given exactly in a fleet.
     pub(crate) group: Option<GroupId>,
     pub(crate) query: TableQuery,
@@ -53,14 +61,23 @@ pub(super) fn of_groups<S: StateMachine>(fleet: Fleet<S>) -> Arc<dyn TableReader
     Arc::new(ServedStates::Groups(Arc::new(GroupReads::on_channel(fleet, SERVICE_CHANNEL, handlers))))
 }
 
-pub(crate) fn no_tables() -> ApiError {
-    ApiError::invalid("this program keeps its state in no tables")
+pub(super) fn router(reader: Arc<dyn TableReader>, app: &App) -> Router {
+    let read = move |_: Admin, headers: HeaderMap, JsonBody(request): JsonBody<TableRequest>| async move {
+        let limit = time_limit(&headers)?.unwrap_or(Duration::MAX);
+        reader.read(request, limit).await.map(Json)
+    };
+    let routes = Router::new().route("/v1/admin/read-tables", post(read)).with_state(app.clone());
+    guard(routes, app, |method, _| Terms {
+        is_read: true,
+        is_checked_once: false,
+        ..Terms::new(method, Some(TokenRole::Admin))
+    })
 }
 
 impl<S: StateMachine> TableReader for ServedStates<S> {
     fn read(&self, request: TableRequest, limit: Duration) -> BoxFuture<'_, Result<TableAnswer, ApiError>> {
         Box::pin(async move {
-            let handler = handler::<S>().ok_or_else(no_tables)?;
+            let handler = handler::<S>().ok_or_else(|| ApiError::invalid("this state has no tables"))?;
             let query = ValueBody::json(&request.query).map_err(ApiError::invalid)?;
             let read = QueryRead { query, is_stale: false, is_typed: true };
 
