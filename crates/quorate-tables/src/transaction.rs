@@ -14,13 +14,14 @@ use crate::row::TypedRow;
 use crate::types::RowTypes;
 use crate::upkeep::migration;
 use crate::writer::{Savepoint, Writer};
-use crate::{Abort, Error, Key, Outcome as _, Table, TableMachine, Value, View};
+use crate::{Abort, Error, Key, Outcome as _, Rejection, Table, TableMachine, Value, View};
 
 /// Maximum size of the changes of one command, in bytes: 32 MiB.
 ///
 /// Each put and each deletion counts 64 bytes, the name of its table, and its key. A put also counts its key and its value as they are
-/// stored, with the names of their fields. Each key that a row gains or loses in an index counts as a further change, and
-/// events count as they are stored.
+/// stored, with the names of their fields. Each key that a row gains or loses in an index counts as a further change.
+///
+/// The events of a command may have this size too, as they are stored.
 pub const TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The tables while a command is applied. It has all reads of a [`View`], and these see its own changes.
@@ -40,7 +41,7 @@ impl<M: TableMachine> Transaction<M> {
     ///
     /// # Errors
     ///
-    /// A [`Rejection`](crate::Rejection), or the disk has failed.
+    /// A [`Rejection`], or the disk has failed.
     pub fn put<K: Key, V: Value>(&mut self, table: Table<K, V>, key: K, value: V) -> Result<(), Error> {
         let listed = self.schema.check_listed(&table.declaration).map_err(Error::local);
         let result =
@@ -52,7 +53,7 @@ impl<M: TableMachine> Transaction<M> {
     ///
     /// # Errors
     ///
-    /// A [`Rejection`](crate::Rejection), or the disk has failed.
+    /// A [`Rejection`], or the disk has failed.
     pub fn delete<K: Key, V: Value>(&mut self, table: Table<K, V>, key: &K) -> Result<(), Error> {
         let Some(name) = self.first_error.note(self.name_of(table, key))? else { return Ok(()) };
         let result = self.writer.delete(table.declaration.name, &name);
@@ -151,7 +152,7 @@ impl<M: TableMachine> Transaction<M> {
         let response = match self.first_error.or(returned) {
             Ok(Err(refusal)) if self.writer.in_force().is_marked => M::Response::of(Err(refusal)),
             // A program of 0.1.5 has kept the changes of a refusal. Its entries must have the same effect here, and in each replay.
-            Ok(result) => match self.keep_events(feed) {
+            Ok(result) => match self.keep_events(feed, TRANSACTION_BYTES_MAX) {
                 Ok(()) => return Ok(M::Response::of(result)),
                 Err(error) => M::rejected(error.into_rejection()?),
             },
@@ -166,16 +167,18 @@ impl<M: TableMachine> Transaction<M> {
     fn run_timers(&mut self, feed: &Feed<M::Event>) -> io::Result<()> {
         self.writer.bytes_left = usize::MAX;
         let returned = M::wake(self);
-        match self.first_error.or(returned).and_then(|()| self.keep_events(feed)) {
+        match self.first_error.or(returned).and_then(|()| self.keep_events(feed, usize::MAX)) {
             Ok(()) => Ok(()),
             Err(error) => Err(error.of_timer()),
         }
     }
 
-    fn keep_events(&mut self, feed: &Feed<M::Event>) -> Result<(), Error> {
+    fn keep_events(&mut self, feed: &Feed<M::Event>, bytes_max: usize) -> Result<(), Error> {
         if !self.events.is_empty() && self.writer.in_force().is_marked {
             let encoded = quorate_codec::encode(&self.events).map_err(Error::unstorable_event)?;
-            self.writer.count(encoded.len_without_defaults())?;
+            if encoded.len_without_defaults() > bytes_max {
+                return Err(Error::rejected(Rejection::TransactionTooLarge));
+            }
             self.event_rows.push(EventRow::new(self.index, self.now, self.events.len(), &encoded.bytes));
         }
         for event in self.events.drain(..) {

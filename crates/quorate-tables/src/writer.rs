@@ -205,7 +205,7 @@ impl Writer {
         Ok(())
     }
 
-    pub(crate) fn count(&mut self, bytes: usize) -> Result<(), Error> {
+    fn count(&mut self, bytes: usize) -> Result<(), Error> {
         if bytes > self.bytes_left {
             return Err(Error::rejected(Rejection::TransactionTooLarge));
         }

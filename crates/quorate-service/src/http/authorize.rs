@@ -54,7 +54,7 @@ pub(crate) struct Authorizer {
 pub struct Grant(pub(crate) Option<Arc<Token>>);
 
 /// The node, for a client that may change the cluster.
-pub(super) struct Admin(pub(super) Node<()>);
+pub(crate) struct Admin(pub(super) Node<()>);
 
 /// Returns the refusal of a request without a sufficient token, before its body is read. Otherwise the request gets its [`Grant`].
 ///
