@@ -86,7 +86,7 @@ pub trait Key: Value + PartialEq {
     #[doc(hidden)]
     fn encode_key(&self, encoder: &mut KeyEncoder);
 
-    /// Encodes the first elements of a tuple, each of which is given in JSON.
+    /// Encodes the first elements of a tuple. Each element is given in JSON.
     #[doc(hidden)]
     fn encode_prefix(_elements: &[&str], _encoder: &mut KeyEncoder) -> Result<(), Failed> {
         Err("its key is no tuple".into())

@@ -1,4 +1,4 @@
-//! Releases of a program with timers, each of which changes its indexes in a way that could make members differ, or stop them.
+//! Releases of a program with timers. Each release changes its indexes in a way that could make members differ, or stop them.
 
 use std::time::Duration;
 

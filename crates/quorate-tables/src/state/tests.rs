@@ -144,7 +144,7 @@ fn draw(random: &mut StdRng) -> Command {
     }
 }
 
-/// Draws commands and short steps for two members, the second of which is often replaced by a snapshot of the first.
+/// Draws commands and short steps for two members. A snapshot of the first member often replaces the second.
 fn run_drawn<M: Release>(random: &mut StdRng, mut first: Replica<M>, entries: u32) -> Replica<M> {
     let mut second = first.copy::<M>();
     for _ in 0..entries {
