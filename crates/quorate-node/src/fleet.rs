@@ -71,6 +71,9 @@ pub use self::model::types::{
 };
 pub use self::operations::backup::import::StreamedImport;
 #[doc(hidden)]
+pub use self::operations::backup::options::GroupRestore;
+pub use self::operations::backup::options::RestoreOptions;
+#[doc(hidden)]
 pub use self::operations::backup::restore::{Origin, SavedGroups};
 pub use self::operations::backup::restore::{Restored, recover, rejoin};
 #[doc(hidden)]

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use self::call_handler::{PeerCallHandler, Reporter};
 use self::log_fetch::LogFetch;
 use self::raft_handler::RaftRequests;
-use crate::api::alarm::AlarmChecks;
+use crate::api::alarm::{Alarm, AlarmChecks, AlarmKind};
 use crate::api::attributes::AttributesChange;
 use crate::api::builder::Builder;
 use crate::api::error::StopReason;
@@ -60,6 +60,7 @@ use crate::repair::state_refill::StateRepair;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::apply::LogReader;
 use crate::state::replicated::snapshots::NodeSnapshots;
+use crate::storage::held_timers;
 use crate::storage::quarantine::RepairMarker;
 use crate::storage::space::Space;
 use crate::storage::time_file::TimeRecord;
@@ -375,7 +376,13 @@ impl MainGroup {
         if self.local.state().backing.holds_state() {
             self.spawn(|group| async move { group.time.keep_time().await });
         }
-        if self.local.state().application.wake_version().is_some() {
+        if self.local.identity().holds_timers {
+            let text = format!(
+                "it was restored with its timers held, so none fires. To release them, {}",
+                held_timers::RELEASE
+            );
+            self.checks.add(Arc::new(move || Some(Alarm::new(AlarmKind::TimersHeld, text.clone()))));
+        } else if self.local.state().application.wake_version().is_some() {
             self.spawn(|group| async move { group.timers.wake_state().await });
         }
         if self.log_repair.is_running() {

@@ -970,6 +970,11 @@ impl<S: StateMachine> Node<S> {
         self.inner.local.state().metadata()
     }
 
+    /// The present limit of the [`metadata`](Self::metadata): [`ReplicatedMetadata::BYTES_MAX`] or [`ReplicatedMetadata::FLEET_BYTES_MAX`].
+    pub fn metadata_bytes_max(&self) -> usize {
+        self.inner.proposals.metadata_bytes_max()
+    }
+
     /// Replaces the [`metadata`](Self::metadata) if it still has this revision. Returns whether it has this content then.
     ///
     /// # Errors

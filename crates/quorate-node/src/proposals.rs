@@ -42,6 +42,7 @@ use crate::cluster::messages::{BATCH_BYTES_MAX, BATCH_MAX, Outcomes, Proposed, R
 use crate::cluster::peers::Peers;
 use crate::leadership::{Leadership, RequestAttempts, RequestEffect};
 use crate::reads::Reads;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::command::{CallerRequest, LogCommand};
 pub(crate) use crate::state::records::admission::Checked;
 use crate::state::records::admission::{BatchPermit, ProposalsInFlight, RETRY_AFTER};
@@ -192,6 +193,14 @@ impl Proposals {
         self.finish(&mut attempts, proposal).await
     }
 
+    pub(crate) fn metadata_bytes_max(&self) -> usize {
+        if self.local.fleet().has_groups() && self.local.state().cluster_version() >= ClusterVersion::V6 {
+            ReplicatedMetadata::FLEET_BYTES_MAX
+        } else {
+            ReplicatedMetadata::BYTES_MAX
+        }
+    }
+
     /// Replaces the replicated metadata if it has this revision. Returns whether it has this content then.
     pub(crate) async fn set_metadata(
         self: &Arc<Self>,
@@ -199,11 +208,17 @@ impl Proposals {
         bytes: Bytes,
         within: Duration,
     ) -> Result<bool, ProposeError> {
-        if bytes.len() > ReplicatedMetadata::BYTES_MAX {
-            return Err(ProposeError::TooLarge { size: bytes.len(), max: ReplicatedMetadata::BYTES_MAX });
+        let max = self.metadata_bytes_max();
+        if bytes.len() > max {
+            return Err(ProposeError::TooLarge { size: bytes.len(), max });
         }
 
-        let command = LogCommand::set_metadata(replaced, &bytes);
+        let state = self.local.state();
+        let command = if state.cluster_version() >= ClusterVersion::V6 {
+            LogCommand::edit_metadata(&state.metadata(), replaced, &bytes)
+        } else {
+            LogCommand::set_metadata(replaced, &bytes)
+        };
         let response = self.propose(command, None, within).await?;
         // The response is a boolean in one byte; see `TimeAndMetadata::reply_to`.
         Ok(*response.bytes == [1])

@@ -33,6 +33,7 @@ pub(crate) mod disk_state_check;
 pub(crate) mod folders;
 pub(crate) mod group_backup_file;
 pub(crate) mod groups_folder;
+pub(crate) mod held_timers;
 pub(crate) mod identity;
 pub(crate) mod incarnations;
 pub(crate) mod join_file;

@@ -237,23 +237,38 @@ impl Tokens {
     ///
     /// If `input` fails, ends early, or has another format.
     pub fn read(input: &mut dyn Read) -> io::Result<Self> {
-        let mut tokens = OrdMap::new();
+        let mut tokens = Self::default();
         for _ in 0..u32::from_le_bytes(array(input)?) {
-            let digest = Digest(array(input)?);
-            let [role] = array(input)?;
-            let role = [TokenRole::Read, TokenRole::Write, TokenRole::Admin]
-                .into_iter()
-                .find(|known| *known as u8 == role);
-            let role = role.ok_or_else(|| invalid("a token in the snapshot has an unknown role"))?;
-            let length = u32::from_le_bytes(array(input)?);
-            // Do not allocate the claimed length: it may be wrong.
-            let mut prefix = String::new();
-            if (&mut *input).take(length.into()).read_to_string(&mut prefix)? < length as usize {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            tokens.insert(digest.id(), Arc::new(Token { digest, role, prefix }));
+            tokens.read_one(input)?;
         }
-        Ok(Self(tokens))
+        Ok(tokens)
+    }
+
+    /// The same without the number of the tokens.
+    #[cfg(feature = "http")]
+    pub(crate) fn read_all(mut input: &[u8]) -> io::Result<Self> {
+        let mut tokens = Self::default();
+        while !input.is_empty() {
+            tokens.read_one(&mut input)?;
+        }
+        Ok(tokens)
+    }
+
+    fn read_one(&mut self, input: &mut dyn Read) -> io::Result<()> {
+        let digest = Digest(array(input)?);
+        let [role] = array(input)?;
+        let role = [TokenRole::Read, TokenRole::Write, TokenRole::Admin]
+            .into_iter()
+            .find(|known| *known as u8 == role);
+        let role = role.ok_or_else(|| invalid("a token in the snapshot has an unknown role"))?;
+        let length = u32::from_le_bytes(array(input)?);
+        // Do not allocate the claimed length: it may be wrong.
+        let mut prefix = String::new();
+        if input.take(length.into()).read_to_string(&mut prefix)? < length as usize {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        self.0.insert(digest.id(), Arc::new(Token { digest, role, prefix }));
+        Ok(())
     }
 }
 

@@ -98,7 +98,7 @@ pub trait Hosted: Send + Sync + 'static {
     /// Maximum number of access tokens, for the metric and the alarm. [`change_tokens`](Self::change_tokens) must enforce it. The
     /// default is that of [`MetadataTokens`](crate::extension::MetadataTokens).
     fn tokens_max(&self) -> usize {
-        crate::service::METADATA_TOKENS_MAX
+        crate::service::tokens::tokens_max(self.node())
     }
 
     /// Changes the access tokens, if the tokens of that moment allow it: except for [`TokenChange::AddAdmin`], first check with

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::NodeId;
 use quorate_node::fleet::{
-    Balancing, FleetStatus, FleetSurvey, GroupId, GroupMove, GroupStatus, HealthProblem, Impact, Origin,
-    Placement, SavedGroup,
+    Balancing, FleetStatus, FleetSurvey, GroupId, GroupMove, GroupRestore, GroupStatus, HealthProblem,
+    Impact, Origin, Placement, SavedGroup,
 };
 use serde::{Deserialize, Serialize};
 
@@ -146,6 +146,17 @@ pub(crate) struct RestoreGroup {
     pub(crate) origin: Origin,
     pub(crate) group: SavedGroup,
     pub(crate) last: StatePiece,
+    /// Left out without options, because a node of release 0.1.5 refuses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) how: Option<GroupRestore>,
+}
+
+/// Request to `/v1/admin/release-timers`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReleaseTimers {
+    /// Such as `1-100,200`.
+    pub(crate) ids: String,
 }
 
 /// Request to `/v1/admin/restore-tokens`.

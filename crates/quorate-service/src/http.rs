@@ -181,9 +181,12 @@ impl Server {
             "let clients send less at once, and read their responses",
             move || memory.usage(),
         );
-        let (tokens, max) = (app.hosted.tokens(), app.hosted.tokens_max());
-        app.node
-            .watch_limit("access_tokens", "revoke those that are not in use", move || (tokens().len(), max));
+        // The limit of a fleet rises with its cluster version.
+        let tokens = app.hosted.tokens();
+        let hosted = Arc::downgrade(&app.hosted);
+        app.node.watch_limit("access_tokens", "revoke those that are not in use", move || {
+            (tokens().len(), hosted.upgrade().map_or(usize::MAX, |hosted| hosted.tokens_max()))
+        });
         app.node.watch_limit("open_pages", "close some", app.live.usage());
     }
 

@@ -31,7 +31,6 @@ use serde::de::DeserializeOwned;
 
 use self::reads::ReadHandlers;
 use self::storage::{DiskStorage, InGroups, InMemory, ServiceStorage, WithOwnRoutes};
-pub(crate) use self::tokens::TOKENS_MAX as METADATA_TOKENS_MAX;
 use crate::application::no_import;
 use crate::cli::exit::Failure;
 use crate::cli::serve::ServeArgs;

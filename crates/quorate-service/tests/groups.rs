@@ -112,6 +112,7 @@ async fn groups_are_shown_moved_saved_and_restored() {
         "GET /v1/admin/survivors",
         "GET /v1/admin/partial-backup",
         "POST /v1/admin/restore-group",
+        "POST /v1/admin/release-timers",
         "POST /1",
     ] {
         assert_eq!(a.curl(request, "1").await.0, 401, "{request}");

@@ -20,6 +20,7 @@ mod page;
 #[expect(dead_code, reason = "the server's tests use the rest")]
 #[path = "../../quorate-server/tests/processes/prerequisites.rs"]
 mod prerequisites;
+mod restores;
 mod tables;
 mod types;
 

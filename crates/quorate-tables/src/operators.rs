@@ -158,16 +158,14 @@ fn position_at(order: RowOrder, name: &[u8]) -> TablePosition {
 /// JSON would change some values in silence, such as an infinite float. Such a row is shown as it is stored.
 fn as_line(row: &dyn AnyRow) -> io::Result<String> {
     let table = serde_json::to_string(row.table())?;
-    let key = row.key_as_json().unwrap_or_else(|_| "null".to_owned());
-    Ok(match row.value_as_json() {
-        Ok(value) => {
-            format!(r#"{{"table":{table},"key":{key},"value":{}}}"#, String::from_utf8_lossy(&value))
-        }
-        Err(_) => {
-            let stored = BASE64_STANDARD.encode(row.encode()?.content.bytes);
-            format!(r#"{{"table":{table},"key":{key},"cbor":"{stored}"}}"#)
-        }
-    })
+    let key = row.key_as_json().ok();
+    if let (Some(key), Ok(value)) = (&key, row.value_as_json()) {
+        return Ok(format!(r#"{{"table":{table},"key":{key},"value":{}}}"#, String::from_utf8_lossy(&value)));
+    }
+
+    let key = key.map(|key| format!(r#""key":{key},"#)).unwrap_or_default();
+    let stored = BASE64_STANDARD.encode(row.encode()?.content.bytes);
+    Ok(format!(r#"{{"table":{table},{key}"cbor":"{stored}"}}"#))
 }
 
 struct Dump<'a>(PrintRow<'a>);

@@ -5,7 +5,6 @@
 
 use std::any::Any;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_codec::{Digest, Encoded};
 use serde::de::DeserializeOwned;
@@ -59,9 +58,6 @@ pub(crate) trait AnyRow {
     fn name(&self) -> Result<Vec<u8>, Error>;
 
     fn encode(&self) -> Result<EncodedRow, Error>;
-
-    /// A small row with the same fields and variants, and with placeholders where the types accept them.
-    fn example(&self) -> Result<EncodedRow, Error>;
 
     fn digest(&self, is_ordered: bool) -> Result<(Digest, u64), quorate_codec::Error>;
 }
@@ -126,16 +122,6 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         let content =
             quorate_codec::encode(&self.content).map_err(|cause| Error::unstorable(self.table, cause))?;
         Ok(EncodedRow { name, content })
-    }
-
-    fn example(&self) -> Result<EncodedRow, Error> {
-        // A type may panic at a placeholder.
-        if quorate_codec::are_trials_allowed()
-            && let Ok(Ok(content)) = catch_unwind(AssertUnwindSafe(|| quorate_codec::example(&self.content)))
-        {
-            return Self { table: self.table, content }.encode();
-        }
-        self.encode()
     }
 
     fn digest(&self, is_ordered: bool) -> Result<(Digest, u64), quorate_codec::Error> {

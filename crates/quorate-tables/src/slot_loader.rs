@@ -1,7 +1,6 @@
 //! Fills an empty slot from a snapshot, in parts of a limited size.
 
 use std::io;
-use std::sync::Arc;
 
 use quorate_node::fleet::Slot;
 
@@ -10,7 +9,6 @@ use crate::database::{Database, Section};
 use crate::events::{EventLog, EventRow};
 use crate::row::AnyRow;
 use crate::snapshot::SnapshotSink;
-use crate::types::RowTypes;
 use crate::upkeep::in_force::InForce;
 use crate::writer::Writer;
 
@@ -20,14 +18,13 @@ const PART_BYTES: usize = 1 << 20;
 pub(crate) struct SlotLoader {
     database: Database,
     slot: Slot,
-    types: Arc<RowTypes>,
     writer: Writer,
 }
 
 impl SlotLoader {
     /// `view` is that of the slot.
-    pub(crate) fn new(database: Database, slot: Slot, view: View, types: Arc<RowTypes>) -> io::Result<Self> {
-        Ok(Self { database, slot, writer: Writer::new(view, types.clone())?, types })
+    pub(crate) fn new(database: Database, slot: Slot, view: View) -> io::Result<Self> {
+        Ok(Self { database, slot, writer: Writer::new(view)? })
     }
 
     pub(crate) fn finish(mut self, raft_metadata: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
@@ -42,7 +39,6 @@ impl SlotLoader {
     }
 
     fn store_part(&mut self) -> io::Result<()> {
-        self.types.store()?;
         self.database.load(self.writer.view.stored.clone())?;
         self.writer.view.stored = self.database.view(self.slot);
         self.writer.bytes_left = usize::MAX;

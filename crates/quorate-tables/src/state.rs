@@ -14,7 +14,8 @@ use std::sync::{Arc, OnceLock};
 use quorate_codec::Digest;
 use quorate_host::Host;
 use quorate_node::disk::{
-    AppliedEntry, Migration, MigrationStep, PrintRow, RaftMetadataChanges, TableQuery, TableResult,
+    AppliedEntry, CheckProgress, Migration, MigrationStep, PrintRow, RaftMetadataChanges, TableQuery,
+    TableResult,
 };
 use quorate_node::fleet::{GroupId, Slot, StorageEngine};
 use quorate_node::{Batch, DiskStateMachine, Failed, Feed, Format, NoSpaceYet, Time};
@@ -26,11 +27,11 @@ use crate::events::{self, EventLog};
 use crate::key::NameRange;
 use crate::operators::{self, QueryError};
 use crate::read_errors::{FirstError, ReadFailures};
+use crate::row_check::RowCheck;
 use crate::slot_loader::SlotLoader;
 use crate::table::Schema;
-use crate::types::RowTypes;
 use crate::upkeep::in_force::Phase;
-use crate::upkeep::{check, migration};
+use crate::upkeep::migration;
 use crate::{Error, Loader, PAGE_BYTES_MAX, Retention, TableMachine, Transaction, View, snapshot};
 
 type ApplyEntry<'a, M> = &'a mut dyn FnMut(
@@ -41,7 +42,7 @@ type ApplyEntry<'a, M> = &'a mut dyn FnMut(
 /// The tables of a [`TableMachine`] on one member. A node has the type `Node<Disk<Tables<M>>>`, and a fleet `Fleet<Disk<Tables<M>>>`.
 pub struct Tables<M: TableMachine> {
     database: Database,
-    types: Arc<RowTypes>,
+    check: Arc<RowCheck>,
     schema: Schema,
     slot: Slot,
     group: GroupId,
@@ -58,6 +59,9 @@ impl<M: TableMachine> Tables<M> {
     /// # Errors
     ///
     /// If this program would lose a field, a table, an index or the meaning of a key, with its name. Also errors of the disk.
+    ///
+    /// A changed program is checked against all rows before its first write. This function checks only the first 256 KiB. A node checks the
+    /// rest during its start, which then fails with the same error.
     pub fn open(folder: &Path) -> Result<Self, Failed> {
         const {
             assert!(
@@ -71,9 +75,9 @@ impl<M: TableMachine> Tables<M> {
         }
         let schema = Schema::of::<M>()?;
         let database = Database::open(folder)?;
-        check::check_program(&database, schema)?;
-        let types = Arc::new(RowTypes::open(folder, &database, schema, program_id::<M>())?);
-        Ok(Self::in_slot(database, types, schema, 0, 0))
+        let check = RowCheck::new(folder, &database, schema, program_id::<M>())?;
+        check.step()?;
+        Ok(Self::in_slot(database, Arc::new(check), schema, 0, 0))
     }
 
     /// The tables as they are now, within a read of a node or a group. For a view that outlasts the read, pass
@@ -102,8 +106,8 @@ impl<M: TableMachine> Tables<M> {
         raft_metadata: Vec<(Vec<u8>, Vec<u8>)>,
         fill: impl FnOnce(&mut Loader<'_>) -> Result<(), Failed>,
     ) -> Result<(), Failed> {
-        let mut loader =
-            SlotLoader::new(self.database.clone(), slot, self.view_of(slot), self.types.clone())?;
+        self.check.finish()?;
+        let mut loader = SlotLoader::new(self.database.clone(), slot, self.view_of(slot))?;
         fill(&mut Loader { schema: self.schema, sink: &mut loader })?;
         Ok(loader.finish(raft_metadata)?)
     }
@@ -111,13 +115,13 @@ impl<M: TableMachine> Tables<M> {
     /// Without the time of each command, an event would get that of an earlier command, and be dropped too early.
     const EVENTS_NEED_TIME: bool = matches!(M::KEEP_EVENTS, Retention::Time(_));
 
-    fn in_slot(database: Database, types: Arc<RowTypes>, schema: Schema, slot: Slot, group: GroupId) -> Self {
+    fn in_slot(database: Database, check: Arc<RowCheck>, schema: Schema, slot: Slot, group: GroupId) -> Self {
         let archive = database.clone();
         Self {
             feed: Feed::with_archive(move |after, last| events::read(&archive.view(slot), after, last)),
             has_history: database.contains(slot).into(),
             database,
-            types,
+            check,
             schema,
             slot,
             group,
@@ -130,7 +134,8 @@ impl<M: TableMachine> Tables<M> {
         &self,
         run: impl FnOnce(ApplyEntry<'_, M>) -> Result<RaftMetadataChanges, Failed>,
     ) -> Result<(), Failed> {
-        let mut tx = Transaction::<M>::new(self.view(), self.types.clone())?;
+        self.check.finish()?;
+        let mut tx = Transaction::<M>::new(self.view())?;
         let raft_metadata = run(&mut |entry, command| {
             let has_history = self.has_history.swap(true, Ordering::Relaxed);
             Ok(tx.apply(entry, command, &self.feed, has_history)?)
@@ -146,7 +151,6 @@ impl<M: TableMachine> Tables<M> {
         for (name, value) in raft_metadata {
             rows.set(Section::RaftMetadata, &name, value)?;
         }
-        self.types.store()?;
         Ok(self.database.commit(rows)?)
     }
 
@@ -194,6 +198,10 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
 
     fn schema_digest(version: u32) -> Option<u32> {
         Some(Schema::unchecked::<M>().digest(version))
+    }
+
+    fn check_rows(&self) -> Result<Option<CheckProgress>, Failed> {
+        Ok(self.check.step()?)
     }
 
     fn migration(&self) -> Result<Option<Migration>, Failed> {
@@ -251,6 +259,7 @@ impl<M: TableMachine> DiskStateMachine for Tables<M> {
 
     /// Drops the events. A subscriber of the old cluster may have seen later ones, and must read the state again.
     fn restored(&self, index: u64) -> Result<(), Failed> {
+        self.check.finish()?;
         let mut rows = self.database.view(self.slot);
         let Some(mut log) = EventLog::read(&rows)? else { return Ok(()) };
         while log.drop_some(&mut rows)? {
@@ -332,7 +341,7 @@ impl<M: TableMachine> StorageEngine for Tables<M> {
     type State = Self;
 
     fn state(&self, slot: Slot, group: GroupId) -> Self {
-        Self::in_slot(self.database.clone(), self.types.clone(), self.schema, slot, group)
+        Self::in_slot(self.database.clone(), self.check.clone(), self.schema, slot, group)
     }
 
     fn slots(&self) -> Result<Vec<Slot>, Failed> {
@@ -344,15 +353,16 @@ impl<M: TableMachine> StorageEngine for Tables<M> {
     }
 
     fn destroy(&self, slot: Slot) -> Result<(), Failed> {
+        // A slot without a marker is destroyed at a start, and made again from the log. A program that would lose its rows must not do that.
+        self.check.finish()?;
         Ok(self.database.destroy(slot)?)
     }
 
     fn sync(&self) -> Result<(), Failed> {
         match self.database.sync() {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => return Err(NoSpaceYet.into()),
-            synced => synced?,
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(NoSpaceYet.into()),
+            synced => Ok(synced?),
         }
-        Ok(self.types.restore()?)
     }
 
     fn spare_bytes(&self) -> u64 {

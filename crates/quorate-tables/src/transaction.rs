@@ -1,7 +1,6 @@
 //! One log entry on the tables: its writes and its events, which take effect together or not at all.
 
 use std::ops::Deref;
-use std::sync::Arc;
 use std::{fmt, io};
 
 use quorate_node::disk::{AppliedEntry, Mark};
@@ -11,7 +10,6 @@ use crate::database::SlotView;
 use crate::error::wrong_program;
 use crate::events::{EventLog, EventRow};
 use crate::row::TypedRow;
-use crate::types::RowTypes;
 use crate::upkeep::migration;
 use crate::writer::{Savepoint, Writer};
 use crate::{Abort, Error, Key, Outcome as _, Rejection, Table, TableMachine, Value, View};
@@ -79,9 +77,9 @@ impl<M: TableMachine> Transaction<M> {
 
 /// After an `io::Error` of any of these methods, the whole batch must be discarded.
 impl<M: TableMachine> Transaction<M> {
-    pub(crate) fn new(view: View, types: Arc<RowTypes>) -> io::Result<Self> {
+    pub(crate) fn new(view: View) -> io::Result<Self> {
         // The size of a stored row depends on the program that wrote it, so members would get different pages.
-        let writer = Writer::new(View { page_bytes_max: usize::MAX, ..view }, types)?;
+        let writer = Writer::new(View { page_bytes_max: usize::MAX, ..view })?;
         Ok(Self { writer, index: 0, now: Time::default(), events: Vec::new(), event_rows: Vec::new() })
     }
 

@@ -4,7 +4,6 @@
 //! with the schema versions for which it holds. Each state stores what is [in force](in_force), and a [migration] brings its old rows up to
 //! date.
 
-pub(crate) mod check;
 pub(crate) mod in_force;
 mod index;
 pub(crate) mod migration;

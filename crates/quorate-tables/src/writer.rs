@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use crate::database::{Section, SlotView};
 use crate::key::{position_of, row_at};
 use crate::row::{AnyRow, EncodedRow};
-use crate::types::RowTypes;
 use crate::upkeep::in_force::{InForce, Phase};
 use crate::upkeep::{Function, Kind, Upkeep, entry_names};
 use crate::{Error, Rejection, View};
@@ -19,7 +18,6 @@ pub(crate) struct Writer {
     pub(crate) view: View,
     /// The same as in the view.
     in_force: Arc<InForce>,
-    types: Arc<RowTypes>,
     /// What may still be changed.
     pub(crate) bytes_left: usize,
 }
@@ -37,10 +35,10 @@ struct EntryChanges {
 }
 
 impl Writer {
-    pub(crate) fn new(view: View, types: Arc<RowTypes>) -> Result<Self, Error> {
+    pub(crate) fn new(view: View) -> Result<Self, Error> {
         let in_force = view.in_force()?.clone();
         let is_empty = view.stored.data_bytes() == 0;
-        let mut writer = Self { view, in_force, types, bytes_left: usize::MAX };
+        let mut writer = Self { view, in_force, bytes_left: usize::MAX };
         // Only a state without rows may leave its first indexes implicit.
         if is_empty && !writer.in_force.is_marked {
             writer.in_force.write(&mut writer.view.stored).map_err(Error::local)?;
@@ -86,7 +84,6 @@ impl Writer {
         self.count(CHANGE_BYTES + name.len() + content.len_without_defaults())?;
         self.update_indexes(row.table(), &name, Some(&content.bytes))?;
 
-        self.types.note(row, &content);
         self.view.stored.set(Section::Data, &name, Some(content.bytes)).map_err(Error::local)?;
         Ok(name)
     }
@@ -144,7 +141,7 @@ impl Writer {
 
         let mut changes = EntryChanges::default();
         for index in indexes {
-            let new = new.as_deref().filter(|_| index.phase.covers(name));
+            let new = if index.phase.covers(name) { new.as_deref() } else { None };
             self.find_changes(index.declared, name, old.as_deref(), new, &mut changes)?;
         }
         self.change_entries(name, changes)

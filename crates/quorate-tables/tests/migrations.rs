@@ -158,6 +158,7 @@ fn a_subscriber_continues_on_any_member_after_an_upgrade() {
         cluster.propose(put(1, "a")).unwrap().unwrap();
         cluster.propose(Command::Take(vec![1; 50])).unwrap().unwrap();
     }
+    cluster.run(1, async |node| node.read(|_| ()).await).unwrap();
     let missed = cluster.run(1, async |node| node.subscribe(|tables| tables.feed(), start).next().await);
     assert!(matches!(missed, Err(FeedError::Missed { .. })), "{missed:?}");
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate_node::fleet::{Fleet, Limits, Placement, StorageEngine as _};
 use quorate_node::{Builder, Disk, Node};
@@ -44,7 +45,7 @@ impl TableMachine for Notes {
 }
 
 fn builder(data: &Path) -> Builder {
-    Node::builder(1, data, "127.0.0.1:0").bootstrap()
+    Node::builder(1, data, "127.0.0.1:0").bootstrap().request_timeout(Duration::from_secs(60))
 }
 
 async fn filled_node(data: &Path) -> Node<Disk<Tables<Notes>>> {

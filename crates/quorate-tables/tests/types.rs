@@ -1,7 +1,6 @@
 //! A program that would lose a part of a row is refused, at its start and when it reads a snapshot. No other program is.
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::{fs, io};
 
@@ -148,58 +147,39 @@ fn a_key_keeps_its_meaning() {
 }
 
 #[test]
-fn the_rows_decide_and_not_their_examples() {
+fn one_value_refuses_a_stricter_type() {
     Stored::new([(1_u8, Uuid::nil().to_string())]).accepts::<OneTable<u8, Uuid>>();
     Stored::new([(1_u8, Uuid::nil().to_string()), (2, "x".to_owned())])
         .refuses::<OneTable<u8, Uuid>>("`rows`");
     Stored::new([(1_u8, 1_u64), (2, 1 << 40)]).refuses::<OneTable<u8, u32>>("`rows`");
+    Stored::new([(1_u8, vec![1_u8, 2]), (2, vec![1, 1])]).refuses::<OneTable<u8, BTreeSet<u8>>>("`rows`");
 }
 
 #[test]
-fn a_program_is_refused_without_examples_too() {
+fn a_lost_untagged_variant_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Old {
+        Timed { text: String, due: u64 },
+        Plain { text: String },
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum New {
+        Timed { text: String, due: u64 },
+    }
+    let rows = [(1_u8, Old::Timed { text: "a".into(), due: 5 }), (2, Old::Plain { text: "b".into() })];
+    Stored::new(rows).refuses::<OneTable<u8, New>>("`rows`");
+}
+
+#[test]
+fn a_damaged_or_missing_name_of_the_last_program_admits_no_other() {
     let stored = Stored::new([(1_u8, noted("late"))]);
     let file = stored.path().join("types");
     fs::write(&file, [0; 20]).unwrap();
     stored.refuses::<OneTable<u8, Plain>>("`value.note`");
-
-    // Examples of the rows as this program reads them would lack the field.
     fs::remove_file(&file).unwrap();
-    stored.accepts::<OneTable<u8, Plain, DROPPING>>();
     stored.refuses::<OneTable<u8, Plain>>("`value.note`");
-}
-
-#[test]
-fn a_field_that_comes_after_the_last_example_is_checked() {
-    #[derive(Serialize, Deserialize)]
-    struct Open<T> {
-        known: T,
-        #[serde(flatten)]
-        rest: BTreeMap<String, u8>,
-    }
-    let row = |key: u16, note| (key, Open { known: noted(note), rest: [(key.to_string(), 1)].into() });
-    let stored = Stored::new((0..300).map(|key| row(key, "")).chain([row(300, "late")]));
-    stored.refuses::<OneTable<u16, Open<Plain>>>("`value.known.note`");
-}
-
-#[test]
-fn a_usual_upgrade_reads_only_examples_which_have_no_data() {
-    thread_local!(static READS: Cell<u32> = const { Cell::new(0) });
-    #[derive(Serialize, Deserialize)]
-    struct Counting {
-        note: String,
-        cents: u64,
-        #[serde(default = "count")]
-        added: bool,
-    }
-    fn count() -> bool {
-        READS.set(READS.get() + 1);
-        false
-    }
-
-    let stored = Stored::new((0..200_u8).map(|key| (key, noted("secret"))));
-    Tables::<OneTable<u8, Counting>>::open(stored.path()).unwrap();
-    assert!((1..20).contains(&READS.get()), "{}", READS.get());
-    assert!(!String::from_utf8_lossy(&fs::read(stored.path().join("types")).unwrap()).contains("secret"));
 }
 
 #[test]

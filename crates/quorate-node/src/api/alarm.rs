@@ -85,9 +85,12 @@ pub enum AlarmKind {
     /// The states of this node have reached their share of its [memory](crate::Builder::memory_bytes_max). Commands that add data are refused.
     NoMemory,
     /// An index or a rewrite of `quorate-tables` waits for an upgrade, or is not complete yet. The leader raises it, with the progress.
+    /// A node also raises it while it checks its new program against the stored rows.
     Migration,
     /// An index or a rewrite of `quorate-tables` cannot be completed. The alarm names the rows to correct.
     MigrationFailed,
+    /// This node was restored with its [timers held](crate::recovery::hold_timers).
+    TimersHeld,
     /// A condition that the application checks and no other kind fits, or a kind that this version does not know.
     #[serde(other)]
     Other,
@@ -95,7 +98,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// All kinds.
-    pub(crate) const ALL: [Self; 26] = [
+    pub(crate) const ALL: [Self; 27] = [
         Self::NoLeader,
         Self::LostMajority,
         Self::NoSuccessor,
@@ -121,6 +124,7 @@ impl AlarmKind {
         Self::NoMemory,
         Self::Migration,
         Self::MigrationFailed,
+        Self::TimersHeld,
         Self::Other,
     ];
 }

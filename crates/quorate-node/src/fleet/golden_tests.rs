@@ -71,8 +71,8 @@ fn entries() -> Vec<Bytes> {
 
 fn changes() -> Vec<CatalogCommand> {
     vec![
-        CatalogCommand::Create { group: 7, placement: placement(), seeded_on: None },
-        CatalogCommand::Create { group: 8, placement: placement(), seeded_on: Some(5) },
+        CatalogCommand::Create { group: 7, placement: placement(), seeded_on: None, holds_timers: false },
+        CatalogCommand::Create { group: 8, placement: placement(), seeded_on: Some(5), holds_timers: false },
         CatalogCommand::Place { group: 7, placement: Placement::voters([2, 5]) },
         CatalogCommand::Settle { group: 8, revision: 2 },
         CatalogCommand::Remove { group: 9, generation: 1 },
@@ -236,6 +236,7 @@ fn a_replacement_is_written_as_in_version_2() {
         placement: Placement::voters([1]),
         seeded_on: 2,
         unasked: [3].into(),
+        holds_timers: false,
     };
     // Only the reading of this command is pinned. Of what is written, the test checks the format of the catalog's snapshot.
     let json = r#"{"Replace":{"group":7,"generation":1,"placement":{"voters":[1],"learners":[],"preferred":null},"seeded_on":2,"unasked":[3]}}"#;

@@ -28,6 +28,7 @@ use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::records::quorums::{Quorums, Rule};
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::records::settings::ClusterCommand;
+use crate::storage::held_timers;
 
 /// The step for a change, if it needs one, or why it is refused.
 type Planned = Result<Option<MembershipStep>, MembershipError>;
@@ -47,6 +48,15 @@ impl MembershipChanger {
         change: MembershipChange,
         within: Duration,
     ) -> Result<Changed, Redirect> {
+        if self.local.identity().holds_timers && matches!(change, MembershipChange::AddLearner { .. }) {
+            let cause = format!(
+                "node {} holds the timers of its restored state, and another leader would fire them; first {}",
+                self.local.id(),
+                held_timers::RELEASE
+            );
+            return Ok(Err(MembershipError::Invalid { cause }));
+        }
+
         let within = within.min(self.local.timeouts().request);
         let deadline = Instant::now() + within;
         let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else {

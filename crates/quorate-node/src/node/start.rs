@@ -29,6 +29,7 @@ use crate::observe::{recorder, survey};
 use crate::state::checks::audit::Audited;
 use crate::state::checks::command_types::{CommandTypes, ProgramCommands, data_of_single_group};
 use crate::state::checks::divergences::MAIN;
+use crate::state::checks::row_check::{check_rows, refusal};
 use crate::state::records::entry::NodeEntry;
 use crate::state::records::raft_types::NodeConfig;
 use crate::state::replicated::ReplicatedState;
@@ -108,16 +109,30 @@ pub(crate) async fn start(
     let (options, machines) = keep_log_only(options, machines, &identity).await?;
     let found = FoundDirectory::of(&identity, types.as_deref());
     let mut running = open(&options, machines, identity, types).await.map_err(explain)?;
+    let awaits_check = running.group.local.state().is_paused();
     running.group.start_work();
     running.group.local.lifecycle().spawn(recorder::record(running.group.clone()));
 
-    if let Err(error) = enter(&running.group, &options, found).await {
+    let entered = async {
+        // First, so that a program that is refused has not announced its command version.
+        if awaits_check {
+            finish_check(&running.group).await?;
+        }
+        enter(&running.group, &options, found).await
+    };
+    if let Err(error) = entered.await {
         running.group.local.lifecycle().stop(StopReason::Shutdown);
         // An error means that the node's task has ended, and so has the node.
         let _ = running.down.wait_for(|down| *down).await;
         return Err(explain(error));
     }
     Ok(running)
+}
+
+/// Checks a changed program against the rest of the rows, and then applies the entries that have waited.
+async fn finish_check(group: &MainGroup) -> Result<(), StartError> {
+    let step = || group.local.state().backing.ask_store(|store| store.check_rows());
+    group.state_repair.resume_after(check_rows(&group.checks, group.local.lifecycle(), step)).await
 }
 
 /// Whether a fleet starts in the directory of a single group. That is allowed if the directory holds no data. But the record of 0.1.3
@@ -230,8 +245,13 @@ async fn prepare_state(
     identity: &DirectoryIdentity,
     state: &ReplicatedState,
     types: Option<Arc<CommandTypes>>,
-) -> Result<(), StopReason> {
+) -> Result<(), StartError> {
     state.set_may_block(options.state_may_block);
+    if state.is_on_disk() && state.application.schema_version().is_some() {
+        let progress = state.backing.ask_store(|store| store.check_rows()).await.map_err(refusal)?;
+        state.set_paused(progress.is_some());
+    }
+
     let dir = options.data_dir.clone();
     let cluster = identity.cluster_id();
     let read = move || (CHECKSUMS.read(&dir, cluster).remove(&MAIN), DIVERGED.read(&dir, cluster));

@@ -33,7 +33,7 @@ impl Proposals {
     pub(crate) fn check_of_peer(&self, command: &LogCommand) -> Result<(), ProposeError> {
         self.check_size(command)?;
         self.check_readers(command.version, [])?;
-        if command.metadata().is_some() {
+        if command.metadata_edit().is_some() {
             return Ok(());
         }
         self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
@@ -45,7 +45,7 @@ impl Proposals {
             return Err(self.leadership.redirect("its state differs from that of the majority"));
         }
         if self.local.state().is_halted() {
-            return Err(self.leadership.redirect("its state is damaged, and it applies no commands"));
+            return Err(self.leadership.redirect("its state applies no commands at present"));
         }
 
         // The first leader of a new cluster writes its version at once. A refusal before that entry would not be rolled back.
@@ -69,7 +69,7 @@ impl Proposals {
         check_each(commands, |command| self.check_placement(command));
 
         if let Some(mark) = self.mark() {
-            for command in commands.iter_mut().flatten().filter(|command| command.metadata().is_none()) {
+            for command in commands.iter_mut().flatten().filter(|command| command.metadata_edit().is_none()) {
                 command.mark(mark);
             }
         }

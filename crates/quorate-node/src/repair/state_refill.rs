@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::api::builder::REQUEST_MAX;
-use crate::api::error::ReadError;
+use crate::api::error::{ReadError, StartError};
 use crate::api::member::{Member, NodeId};
 use crate::backups::BackupTaker;
 use crate::cluster::local_member::LocalMember;
@@ -182,6 +182,17 @@ impl StateRepair {
             }
         }
         Err(cause)
+    }
+
+    /// Ends the pause with which the node has started, once `work` has succeeded. No refill begins during it, because a refill that fails
+    /// would end the pause too.
+    pub(crate) async fn resume_after(
+        &self,
+        work: impl Future<Output = Result<(), StartError>>,
+    ) -> Result<(), StartError> {
+        let _replacing = self.replacing.lock().await;
+        work.await?;
+        Ok(self.resume(None).await.map_err(|cause| self.local.cause_of_stop(&cause))?)
     }
 
     /// Defers all entries from now on. Returns the last index that was applied.

@@ -12,3 +12,4 @@ pub(crate) mod command_types;
 pub(crate) mod damage;
 pub(crate) mod determinism;
 pub(crate) mod divergences;
+pub(crate) mod row_check;

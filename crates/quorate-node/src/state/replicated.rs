@@ -84,7 +84,7 @@ pub struct ReplicatedState<C: NodeTypes = NodeConfig> {
     audit: Audit,
     /// Of this state, and of the replicas of a fleet.
     pub(crate) divergences: Arc<Divergences>,
-    /// Set while another state is fetched, which must not be older than this one.
+    /// Set while another state is fetched, which must not be older than this one, and while a new program is checked against the rows.
     is_paused: AtomicBool,
     is_installing: AtomicBool,
 }
@@ -219,9 +219,9 @@ impl<C: NodeTypes> ReplicatedState<C> {
         self.backing.damage().filter(|damage| damage.cause().is_some())
     }
 
-    /// Whether no entries are applied now, because the state is damaged, or is being refilled.
+    /// Whether no entries are applied now, because the state is damaged, or is being refilled or checked.
     pub(crate) fn is_halted(&self) -> bool {
-        self.is_paused.load(Ordering::Acquire) || self.damage().is_some_and(|damage| damage.is_stuck())
+        self.is_paused() || self.damage().is_some_and(|damage| damage.is_stuck())
     }
 
     /// Whether a snapshot is being loaded, which may take any time.
@@ -231,6 +231,10 @@ impl<C: NodeTypes> ReplicatedState<C> {
 
     pub(crate) fn set_installing(&self, is_installing: bool) {
         self.is_installing.store(is_installing, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_paused(&self, is_paused: bool) {

@@ -68,6 +68,8 @@ pub(crate) struct DirectoryIdentity {
     incarnation: u64,
     /// The starts since a majority of the voters has last accepted one (`incarnations.rs`).
     pub(crate) own_starts: Vec<NodeStart>,
+    /// Whether the directory [holds the timers](super::held_timers) during this start.
+    pub(crate) holds_timers: bool,
     /// The stored cluster id. It has a lock of its own, because each request reads it and must not wait for a write.
     cluster_id: RwLock<Option<ClusterId>>,
     file: Mutex<IdentityFile>,
@@ -196,6 +198,8 @@ impl DirectoryIdentity {
         file.store(body).map_err(|error| StartError::io("write", &dir.join(FILE), &error))?;
         let (uid, cluster_id) = (file.body.uid, file.body.cluster());
         Ok(Self {
+            holds_timers: super::held_timers::are_held(dir)
+                .map_err(|error| StartError::io("read", dir, &error))?,
             node_id,
             uid,
             incarnation,

@@ -55,6 +55,9 @@ pub struct RestoreArgs {
     /// Where that node keeps its state [default: in memory, if the program can]
     #[arg(long, value_enum)]
     state: Option<StatePlace>,
+    /// Fire no timer of the restored state, so that it can be read as it was; the node then accepts no other member
+    #[arg(long)]
+    hold_timers: bool,
 }
 
 pub(crate) async fn backup(
@@ -200,17 +203,26 @@ pub(crate) async fn restore(
     application: Arc<dyn Application>,
     args: RestoreArgs,
 ) -> Result<(), Failure> {
-    let RestoreArgs { from, data, id, state } = args;
+    let RestoreArgs { from, data, id, state, hold_timers } = args;
     let (name, state) = (application.name(), place(&*application, state, StatePlace::Memory)?);
     let dir = data.clone();
-    let restored = TokioRuntime::spawn_blocking(move || application.restore(state, &from, &dir, id));
+    let restored = TokioRuntime::spawn_blocking(move || {
+        let restored = application.restore(state, &from, &dir, id)?;
+        if hold_timers {
+            quorate_node::recovery::hold_timers(&dir)?;
+        }
+        Ok::<_, BackupError>(restored)
+    });
     let (cluster, info) = restored.await.map_err(Failure::other)??;
     if global.json {
         return output::json(&json!({ "cluster_id": cluster, "backup": info }));
     }
+    let next = match hold_timers {
+        true => "Its timers are held, and `status` tells how to release them. Start its node",
+        false => "Start its first node, and let others join it with empty directories",
+    };
     output::line(&format!(
-        "cluster {cluster} begins with the backup, up to index {} of the old cluster. Start its first node, and let \
-         others join it with empty directories:",
+        "cluster {cluster} begins with the backup, up to index {} of the old cluster. {next}:",
         info.index
     ))?;
     output::line(&format!("  {name} serve --id {id} --data {}", quoted(data)))

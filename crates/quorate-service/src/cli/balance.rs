@@ -66,7 +66,13 @@ pub(super) async fn list_groups(global: &Global, node: Option<NodeId>) -> Result
         cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).to_vec()
     });
     let head = ["group", "copies", "voters", "learners", "preferred", "moving", "leaves"];
-    output::bytes(output::table(&head, &rows.collect::<Vec<_>>()).as_bytes())
+    output::bytes(output::table(&head, &rows.collect::<Vec<_>>()).as_bytes())?;
+
+    let held = list(groups.iter().filter(|group| group.holds_timers).map(|group| &group.id));
+    output::lines(
+        (!held.is_empty())
+            .then(|| format!("groups whose timers are held until `group release-timers`: {held}")),
+    )
 }
 
 pub(super) async fn configure(global: &Global, args: BalanceArgs) -> Result<(), Failure> {

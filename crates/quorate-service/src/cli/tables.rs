@@ -269,7 +269,9 @@ fn print_backup(
         })
     })?;
 
-    if let Some(group) = wanted.filter(|_| !is_found) {
+    if let Some(group) = wanted
+        && !is_found
+    {
         return Err(Failure::new(Exit::Failed, "backup", format!("{name} has no group {group}")));
     }
     output.finish()?;

@@ -21,7 +21,7 @@ use quorate_host::Host;
 use quorate_host::fs::{File, OpenOptions};
 use quorate_node::ProposeError;
 use quorate_node::fleet::{
-    BalancingChange, EncodedState, Fleet, GroupError, GroupSurvey, ListedGroup, Placement, Restored,
+    BalancingChange, EncodedState, Fleet, GroupError, GroupId, GroupSurvey, ListedGroup, Placement, Restored,
 };
 use quorate_node::recovery::BackupError;
 use tempfile::NamedTempFile;
@@ -36,8 +36,8 @@ use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
-    BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, Remaining, RemoveGroup, RestoreGroup,
-    RestoreTokens, SkipGroupEntry, StatePiece,
+    BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, ReleaseTimers, Remaining, RemoveGroup,
+    RestoreGroup, RestoreTokens, SkipGroupEntry, StatePiece,
 };
 use crate::service::tokens;
 
@@ -67,6 +67,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
         .route("/v1/admin/survivors", get(survivors))
         .route("/v1/admin/upload-state", post(upload))
         .route("/v1/admin/restore-group", post(restore))
+        .route("/v1/admin/release-timers", post(release_timers))
         .route("/v1/admin/restore-tokens", post(restore_tokens))
         .route("/v1/admin/import-groups", post(import).layer(Extension(ImportTurn::default())))
         .layer(Extension(fleet.clone()))
@@ -207,7 +208,7 @@ async fn restore(
     Extension(fleet): Extension<Fleet<()>>,
     Extension(upload): Extension<StateUpload>,
     headers: HeaderMap,
-    JsonBody(RestoreGroup { origin, group, last }): JsonBody<RestoreGroup>,
+    JsonBody(RestoreGroup { origin, group, last, how }): JsonBody<RestoreGroup>,
 ) -> Answer<Restored> {
     let (piece, data) = ((last.upload, last.number), decode(&last.data)?);
     let fleet = limited(&fleet, &headers)?;
@@ -219,12 +220,24 @@ async fn restore(
             upload.add(&fleet, piece, data).await?;
             upload.finish(last.upload).await?
         };
-        Ok((fleet.restore_group(origin, group, state).await?, upload))
+        Ok((fleet.restore_group(origin, group, state, how.unwrap_or_default()).await?, upload))
     };
     let (restored, upload) = uncancelled(restoring).await?;
     // After an error, the client may repeat this request.
     upload.discard(piece).await;
     Ok(Json(restored))
+}
+
+/// Responds with the groups whose timers were held.
+async fn release_timers(
+    _: Admin,
+    Extension(fleet): Extension<Fleet<()>>,
+    headers: HeaderMap,
+    JsonBody(ReleaseTimers { ids }): JsonBody<ReleaseTimers>,
+) -> Answer<Vec<GroupId>> {
+    let ids: GroupSet = ids.parse().map_err(ApiError::invalid)?;
+    let fleet = limited(&fleet, &headers)?;
+    Ok(Json(fleet.release_timers(ids.ids()).await?))
 }
 
 /// Takes the last piece of the backup of a single group, and creates groups from that backup.

@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use quorate::rt::nonpoison::Mutex;
-use quorate_node::{Node, ProposeError};
-use tokio::time::Instant;
+use quorate_node::{Node, ProposeError, ReplicatedMetadata};
+use tokio::time::{Instant, timeout};
 
-use crate::access::{AccessError, Digest, Token, TokenRole, Tokens, invalid};
+use crate::access::{AccessError, Digest, TOKENS_MAX, Token, TokenRole, Tokens, invalid};
 use crate::application::{TokenChange, TokenRequest, TokenSource};
 use crate::http::RETRY_AFTER_MS;
 use crate::http::error::ApiError;
@@ -18,8 +18,12 @@ const MARK: &[u8] = b"tokens\x01";
 /// The same while a token has a prefix. A release without prefixes would ignore that, and let the token do everything. It admits no client instead.
 const MARK_WITH_PREFIXES: &[u8] = b"tokens\x02";
 
-/// Maximum number of tokens. They fit into the replicated metadata.
-pub(crate) const TOKENS_MAX: usize = 400;
+/// The same for tokens that exceed [`ReplicatedMetadata::BYTES_MAX`], in a fleet with cluster version 6. Their number is left out, so that a
+/// change alters only one place, and its log entry stays small.
+const MARK_WITHOUT_COUNT: &[u8] = b"tokens\x03";
+
+/// Maximum number of tokens that fit into [`ReplicatedMetadata::BYTES_MAX`].
+const SINGLE_GROUP_TOKENS_MAX: usize = 400;
 
 /// Number of times that a change is tried while others change the tokens too.
 const ATTEMPTS: u32 = 16;
@@ -57,12 +61,14 @@ pub struct MetadataTokens {
     node: Node<()>,
     /// The revision of the replicated metadata that was last decoded, and its tokens.
     decoded: Mutex<(u64, Tokens)>,
+    /// Lets the changes of this node take turns. Of concurrent ones, all but one would have to be repeated.
+    changing: tokio::sync::Mutex<()>,
 }
 
 impl MetadataTokens {
     /// The tokens of the cluster of this node.
     pub fn new(node: Node<()>) -> Arc<Self> {
-        Arc::new(Self { node, decoded: Mutex::default() })
+        Arc::new(Self { node, decoded: Mutex::default(), changing: Default::default() })
     }
 
     /// The tokens as they are applied here. Once this value is dropped, they admit no client.
@@ -95,7 +101,12 @@ impl MetadataTokens {
     }
 
     async fn commit(&self, request: &TokenRequest) -> Result<Result<(), AccessError>, ApiError> {
-        let node = self.node.with_timeout(request.within);
+        let busy =
+            || ApiError::overloaded(RETRY_AFTER_MS, "other clients keep changing the tokens: try again");
+        let begun = Instant::now();
+        let _turn = timeout(request.within, self.changing.lock()).await.map_err(|_| busy())?;
+
+        let node = self.node.with_timeout(request.within.saturating_sub(begun.elapsed()));
         for _ in 0..ATTEMPTS {
             node.read(|()| ()).await?;
             let metadata = node.metadata();
@@ -103,10 +114,10 @@ impl MetadataTokens {
             if let Err(error) = apply(&mut tokens, request) {
                 return Ok(Err(error));
             }
-            if tokens.iter().count() > TOKENS_MAX {
-                let error = format!(
-                    "there are {TOKENS_MAX} tokens, which is the limit: revoke those that are not in use"
-                );
+            let max = tokens_max(&node);
+            if tokens.len() > max {
+                let error =
+                    format!("there are {max} tokens, which is the limit: revoke those that are not in use");
                 return Err(ApiError::conflict("too_many_tokens", error));
             }
             let stored =
@@ -119,7 +130,7 @@ impl MetadataTokens {
                 return Ok(Ok(()));
             }
         }
-        Err(ApiError::overloaded(RETRY_AFTER_MS, "other clients keep changing the tokens: try again"))
+        Err(busy())
     }
 
     fn current(&self) -> Tokens {
@@ -133,6 +144,15 @@ impl MetadataTokens {
             *decoded = (metadata.revision, tokens);
         }
         decoded.1.clone()
+    }
+}
+
+/// Maximum number of tokens in the replicated metadata of a node.
+pub(crate) fn tokens_max(node: &Node<()>) -> usize {
+    if node.metadata_bytes_max() > ReplicatedMetadata::BYTES_MAX {
+        TOKENS_MAX
+    } else {
+        SINGLE_GROUP_TOKENS_MAX
     }
 }
 
@@ -160,17 +180,24 @@ fn deny_all() -> Tokens {
 fn encode(tokens: &Tokens) -> io::Result<Vec<u8>> {
     let mut bytes =
         if tokens.iter().all(|token| token.prefix.is_empty()) { MARK } else { MARK_WITH_PREFIXES }.to_vec();
-    tokens.write(&mut bytes).map(|()| bytes)
+    tokens.write(&mut bytes)?;
+    if bytes.len() > ReplicatedMetadata::BYTES_MAX {
+        bytes.splice(..MARK.len() + size_of::<u32>(), MARK_WITHOUT_COUNT.iter().copied());
+    }
+    Ok(bytes)
 }
 
 pub(crate) fn decode(metadata: &[u8]) -> io::Result<Tokens> {
     if metadata.is_empty() {
         return Ok(Tokens::default());
     }
-    let tokens = metadata
-        .strip_prefix(MARK)
-        .or_else(|| metadata.strip_prefix(MARK_WITH_PREFIXES))
-        .and_then(|mut bytes| Tokens::read(&mut bytes).ok());
+    let tokens = match metadata.split_at_checked(MARK.len()) {
+        Some((MARK | MARK_WITH_PREFIXES, mut counted)) => Tokens::read(&mut counted).ok(),
+        Some((MARK_WITHOUT_COUNT, listed)) => {
+            Tokens::read_all(listed).ok().filter(|tokens| !tokens.is_empty())
+        }
+        _ => None,
+    };
     tokens.ok_or_else(|| {
         invalid("the replicated metadata holds no access tokens that this version reads: upgrade this node, and do not call set_metadata")
     })
@@ -188,7 +215,26 @@ mod tests {
         assert_eq!(tokens.iter().collect::<Vec<_>>(), [&admin(Digest([7; 32]))]);
         assert_eq!(encode(&tokens).unwrap(), stored);
         assert!((1..stored.len()).all(|cut| decode(&stored[..cut]).is_err()));
-        assert!(MARK.len() + 4 + TOKENS_MAX * (stored.len() - MARK.len() - 4) <= 16 * 1024);
+        assert!(MARK.len() + 4 + SINGLE_GROUP_TOKENS_MAX * (stored.len() - MARK.len() - 4) <= 16 * 1024);
+    }
+
+    #[test]
+    fn the_most_tokens_of_a_fleet_fit_in_the_third_format() {
+        let mut tokens = Tokens::default();
+        tokens.create(admin(Digest([0xff; 32]))).unwrap();
+        for number in 1..TOKENS_MAX as u64 {
+            let mut digest = Digest([0; 32]);
+            digest.0[..8].copy_from_slice(&number.to_be_bytes());
+            let prefix = format!("groups:{}", u64::MAX - number);
+            tokens.create(Token { digest, role: TokenRole::Write, prefix }).unwrap();
+        }
+
+        let stored = encode(&tokens).unwrap();
+        let first =
+            [&b"tokens\x03\0\0\0\0\0\0\0\x01"[..], &[0; 24], b"\x01\x1b\0\0\0groups:18446744073709551614"];
+        assert!(stored.starts_with(&first.concat()) && stored.len() <= ReplicatedMetadata::FLEET_BYTES_MAX);
+        assert_eq!(decode(&stored).unwrap(), tokens);
+        assert!(decode(&stored[..stored.len() - 1]).is_err() && decode(MARK_WITHOUT_COUNT).is_err());
     }
 
     #[test]

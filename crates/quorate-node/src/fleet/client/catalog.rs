@@ -103,8 +103,10 @@ impl FleetClient {
         let copy = self.catalog.lock();
         let listed = copy.plans.groups.range(ids).take(count).map(|(&id, plan)| ListedGroup {
             id,
+            generation: plan.generation,
             placement: plan.placement.clone(),
             is_moving: plan.is_moving,
+            holds_timers: plan.holds_timers,
             nodes: plan.replica_ids.iter().map(|replica_id| replica_id.node).collect(),
         });
         listed.collect()

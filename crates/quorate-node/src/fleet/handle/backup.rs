@@ -10,8 +10,10 @@ use super::Fleet;
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::GroupId;
 use crate::fleet::operations::backup::Backups;
+use crate::fleet::operations::backup::options::{GroupRestore, RestoreOptions};
 use crate::fleet::operations::backup::restore::{Origin, Restored, Restorer};
 use crate::fleet::operations::backup_writer::SavedGroup;
+use crate::fleet::operations::groups::GroupAdmin;
 use crate::fleet::operations::verify::outvoted_replicas;
 use crate::state::application::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupInfo, PartialBackup};
@@ -111,7 +113,7 @@ impl<S: StateMachine> Fleet<S> {
     /// [`BackupError::Damaged`] before anything is changed. [`BackupError::NotRestored`] if a group cannot be created, also if
     /// another one has its id, or if one that is being moved may have its only state on a removed node.
     pub async fn restore(&self, file: impl Into<PathBuf>) -> Result<Restored, BackupError> {
-        Restorer::new(&self.client).restore(file.into(), None).await
+        self.restore_with(file, RestoreOptions::default()).await
     }
 
     /// Like [`restore`](Self::restore), for these groups only, and without the replicated metadata. Use it to get a lost group back from an
@@ -127,7 +129,33 @@ impl<S: StateMachine> Fleet<S> {
         file: impl Into<PathBuf>,
         ids: &BTreeSet<GroupId>,
     ) -> Result<Restored, BackupError> {
-        Restorer::new(&self.client).restore(file.into(), Some(ids)).await
+        self.restore_with(file, RestoreOptions::default().only(ids.iter().copied())).await
+    }
+
+    /// Like [`restore`](Self::restore), with options: to replace a group, to give it another id, or to hold its timers.
+    ///
+    /// # Errors
+    ///
+    /// As for [`restore_only`](Self::restore_only).
+    pub async fn restore_with(
+        &self,
+        file: impl Into<PathBuf>,
+        options: RestoreOptions,
+    ) -> Result<Restored, BackupError> {
+        Restorer::new(&self.client).restore(file.into(), &options).await
+    }
+
+    /// Lets the timers fire in those of these groups that were restored with their [timers held](RestoreOptions::hold_timers). Returns the
+    /// ids of those groups.
+    ///
+    /// # Errors
+    ///
+    /// If the catalog has no leader. Some of the groups may be released then, so call it again.
+    pub async fn release_timers(
+        &self,
+        ids: impl IntoIterator<Item = GroupId>,
+    ) -> Result<Vec<GroupId>, GroupError> {
+        GroupAdmin::new(&self.client).release_timers(ids.into_iter().collect()).await
     }
 
     /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the
@@ -167,8 +195,9 @@ impl Fleet<()> {
         origin: Origin,
         saved: SavedGroup,
         EncodedState(state): EncodedState,
+        how: GroupRestore,
     ) -> Result<Restored, GroupError> {
-        Restorer::new(&self.client).restore_group(origin, saved, state).await
+        Restorer::new(&self.client).restore_group(origin, saved, state, how).await
     }
 
     /// Sets the replicated metadata, unless the cluster has another one. Returns whether it has this one now. Not a stable API.

@@ -33,13 +33,14 @@ use crate::fleet::operations::repair::Repair;
 use crate::fleet::operations::timers::TimerTask;
 use crate::fleet::operations::verify::GroupVerifier;
 use crate::fleet::runtime::context::{Clocks, Setup, options_of};
-use crate::fleet::runtime::driver::{FleetDriver, OpenedReplicas};
+use crate::fleet::runtime::driver::{DriverRequest, FleetDriver, OpenedReplicas};
 use crate::fleet::runtime::reclaim::keep_reclaiming;
 use crate::fleet::store::engine::slots::{OpenEngine, Slots};
 use crate::fleet::store::replica_state::NewState;
 use crate::node::Node;
 use crate::node::start::when_free;
 use crate::state::application::error::is_damage;
+use crate::state::checks::row_check::check_rows;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::{FOLDERS, GROUPS};
 use crate::storage::groups_folder::{GroupStorage, OpenError};
@@ -124,6 +125,12 @@ pub(super) fn start_groups(
         };
         spawn_background_work(&client, started, dir);
 
+        if let Err(error) = finish_check(&client).await {
+            node.abort().await;
+            // The next start must find the files closed.
+            let _ = client.down.clone().wait_for(|down| *down).await;
+            return Err(error);
+        }
         until_loaded(&client.setup, loads).await;
         if let Some(within) = node.inner().joining.deferred_promotion() {
             node.inner().vote_when_ready(within).await;
@@ -258,6 +265,25 @@ fn spawn_driver(
         is_down.send_replace(true);
     });
     FleetClient::new(node, setup, limits, requests, down)
+}
+
+/// Checks a changed program against the rows of all groups, and then lets the replicas load their states.
+async fn finish_check(client: &TimedClient) -> Result<(), StartError> {
+    let node = client.inner();
+    if node.local.state().application.schema_version().is_none() {
+        return Ok(());
+    }
+
+    if let NewState::Disk(slots) = &client.setup.new_state {
+        let step = || {
+            let slots = slots.clone();
+            async move { Host::default().blocking(move || slots.check_rows()).await? }
+        };
+        check_rows(&node.checks, node.local.lifecycle(), step).await?;
+    }
+    // If the driver has ended, the caller's next request fails.
+    drop(client.requests.send(DriverRequest::RowsChecked).await);
+    Ok(())
 }
 
 /// Waits until all states are loaded, or no load has finished for an election timeout.

@@ -125,6 +125,9 @@ pub(crate) struct GroupPlan {
     /// The entries that its replicas [skip](crate::fleet::operations::skip).
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) skipped: Vec<u64>,
+    /// Whether its leader proposes no wake entries, after a restore. From cluster version 6.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) holds_timers: bool,
     /// See [`Self::before_move`]. Snapshots do not store it.
     #[serde(skip)]
     before_move: Option<Box<GroupMembership>>,
@@ -152,6 +155,8 @@ pub(crate) enum CatalogCommand {
         group: GroupId,
         placement: Placement,
         seeded_on: Option<NodeId>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        holds_timers: bool,
     },
     /// Names no generation or revision: of two concurrent placements, the later one in the log wins.
     Place {
@@ -183,6 +188,8 @@ pub(crate) enum CatalogCommand {
         /// The nodes of the old generation that were not asked for their logs. The leader refuses the change if one has joined since.
         /// It checks that before it proposes the command (`catalog/placements.rs`); `apply` ignores this field.
         unasked: BTreeSet<NodeId>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        holds_timers: bool,
     },
     /// Creates those of the groups that do not exist.
     CreateMany {
@@ -203,6 +210,8 @@ pub(crate) enum CatalogCommand {
         generation: u64,
         entry: u64,
     },
+    /// Ends [`GroupPlan::holds_timers`].
+    ReleaseTimers(Vec<GroupId>),
 }
 
 impl CatalogCommand {
@@ -222,6 +231,7 @@ impl CatalogCommand {
             Self::CreateMany { groups } | Self::Balance { moves: groups, .. } => {
                 groups.iter().map(|(group, _)| *group).collect()
             }
+            Self::ReleaseTimers(groups) => groups.iter().copied().collect(),
             Self::Configure(_) | Self::Imported(_) | Self::WantVoters(_) => BTreeSet::new(),
         }
     }
@@ -287,8 +297,9 @@ impl Plans {
                 Err(GroupError::Exists { group })
             }
             CatalogCommand::Create { .. } if self.groups.len() >= GROUPS_MAX => Err(too_many_groups()),
-            CatalogCommand::Create { group, placement, seeded_on } => {
-                self.groups.insert(group, Arc::new(GroupPlan::new(index, placement, seeded_on)));
+            CatalogCommand::Create { group, placement, seeded_on, holds_timers } => {
+                let plan = GroupPlan { holds_timers, ..GroupPlan::new(index, placement, seeded_on) };
+                self.groups.insert(group, Arc::new(plan));
                 Ok(index)
             }
             CatalogCommand::Place { group, placement } => {
@@ -325,13 +336,24 @@ impl Plans {
                 }
                 Ok(plan.revision)
             }
-            CatalogCommand::Replace { group, generation, placement, seeded_on, .. } => {
+            CatalogCommand::Replace { group, generation, placement, seeded_on, holds_timers, .. } => {
                 self.apply(index, CatalogCommand::Remove { group, generation })?;
-                self.apply(index, CatalogCommand::Create { group, placement, seeded_on: Some(seeded_on) })
+                self.apply(
+                    index,
+                    CatalogCommand::Create { group, placement, seeded_on: Some(seeded_on), holds_timers },
+                )
             }
             CatalogCommand::Skip { group, generation, entry } => {
                 let plan = self.plan_mut(group).ok().filter(|plan| plan.generation == generation);
                 plan.ok_or(GroupError::NotFound { group })?.skipped.push(entry);
+                Ok(index)
+            }
+            CatalogCommand::ReleaseTimers(groups) => {
+                for group in groups {
+                    if let Ok(plan) = self.plan_mut(group) {
+                        plan.holds_timers = false;
+                    }
+                }
                 Ok(index)
             }
             CatalogCommand::CreateMany { groups } => self.create_many(groups),
@@ -356,7 +378,10 @@ impl Plans {
         for (group, placement) in groups {
             if !self.groups.contains_key(&group) {
                 let index = self.next_index();
-                self.apply(index, CatalogCommand::Create { group, placement, seeded_on: None })?;
+                self.apply(
+                    index,
+                    CatalogCommand::Create { group, placement, seeded_on: None, holds_timers: false },
+                )?;
             }
         }
         Ok(self.revision)
@@ -410,6 +435,7 @@ impl GroupPlan {
             requested: None,
             move_began: None,
             skipped: Vec::new(),
+            holds_timers: false,
             before_move: None,
             leader: Arc::default(),
             has_clock: OnceLock::new(),
@@ -605,8 +631,12 @@ mod tests {
     fn a_replica_id_stays_until_the_newest_placement_is_reached_and_is_never_reused() {
         let (plans, settle) =
             (&mut Plans::default(), |revision| CatalogCommand::Settle { group: 7, revision });
-        let create =
-            CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        let create = CatalogCommand::Create {
+            group: 7,
+            placement: Placement::voters([1, 2]),
+            seeded_on: None,
+            holds_timers: false,
+        };
         assert_eq!(ids_after(plans, 10, create), [(1, 10), (2, 10)]);
         assert_eq!(ids_after(plans, 11, place([1, 3])), [(1, 10), (2, 10), (3, 11)]);
         assert_eq!(ids_after(plans, 12, place([2, 3])), [(1, 10), (2, 10), (3, 11)]);
@@ -620,8 +650,12 @@ mod tests {
     fn a_damaged_replica_is_renewed_once_and_stays_until_the_group_has_left_it() {
         let (plans, renew) =
             (&mut Plans::default(), |since| CatalogCommand::Renew { group: 7, node: 2, since });
-        let create =
-            CatalogCommand::Create { group: 7, placement: Placement::voters([1, 2]), seeded_on: None };
+        let create = CatalogCommand::Create {
+            group: 7,
+            placement: Placement::voters([1, 2]),
+            seeded_on: None,
+            holds_timers: false,
+        };
         plans.apply(10, create).unwrap();
         assert_eq!(ids_after(plans, 11, renew(10)), [(1, 10), (2, 10), (2, 11)]);
         assert_eq!(ids_after(plans, 12, renew(10)), [(1, 10), (2, 10), (2, 11)]);
@@ -650,8 +684,12 @@ mod tests {
     #[test]
     fn a_late_removal_or_replacement_leaves_the_next_group_of_that_id() {
         let (plans, remove) = (&mut Plans::default(), || CatalogCommand::Remove { group: 7, generation: 10 });
-        let create =
-            || CatalogCommand::Create { group: 7, placement: Placement::voters([1]), seeded_on: None };
+        let create = || CatalogCommand::Create {
+            group: 7,
+            placement: Placement::voters([1]),
+            seeded_on: None,
+            holds_timers: false,
+        };
         plans.apply(10, create()).unwrap();
         assert_eq!(plans.apply(11, create()), Err(GroupError::Exists { group: 7 }));
         plans.apply(12, remove()).unwrap();
@@ -664,6 +702,7 @@ mod tests {
             placement: Placement::voters([2]),
             seeded_on: 2,
             unasked: [].into(),
+            holds_timers: false,
         };
         assert_eq!(ids_after(plans, 16, replace()), [(2, 16)]);
         assert_eq!(plans.apply(17, replace()), Err(GroupError::Exists { group: 7 }));

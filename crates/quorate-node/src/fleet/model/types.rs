@@ -476,12 +476,18 @@ pub enum BalancingChange {
 pub struct ListedGroup {
     /// The group.
     pub id: GroupId,
+    /// Grows each time that a group with this id is created. A node of release 0.1.5 reports 0.
+    #[serde(default)]
+    pub generation: u64,
     /// Where it is, or is moving to.
     pub placement: Placement,
     /// Whether it has not arrived there yet.
     pub is_moving: bool,
     /// The nodes that hold a replica, including those that it is leaving.
     pub nodes: BTreeSet<NodeId>,
+    /// Whether it was restored with its [timers held](crate::fleet::RestoreOptions::hold_timers).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_timers: bool,
 }
 
 impl HealthProblem {

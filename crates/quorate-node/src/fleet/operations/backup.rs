@@ -5,6 +5,7 @@
 //! backup, and `recovery/survivors.rs` those of a recovery. [`restore`] creates groups from either file.
 
 pub(crate) mod import;
+pub(crate) mod options;
 pub(crate) mod ordered_reads;
 pub(crate) mod restore;
 pub(crate) mod states;

@@ -6,6 +6,8 @@
 
 pub(crate) mod seed;
 
+use std::sync::Arc;
+
 use super::balance::Placer;
 use crate::fleet::client::retry::RetryBudget;
 use crate::fleet::client::timed::TimedClient;
@@ -30,7 +32,7 @@ impl GroupAdmin {
         let placement = self.placer.resolve(id, placement, &budget).await?;
         self.check(&placement, &budget).await?;
 
-        let change = CatalogCommand::Create { group: id, placement, seeded_on: None };
+        let change = CatalogCommand::Create { group: id, placement, seeded_on: None, holds_timers: false };
         let revision = self.client.change(&change, &budget).await?;
         self.client.until_revision(revision, &mut budget).await;
         Ok(())
@@ -72,15 +74,35 @@ impl GroupAdmin {
     pub(crate) async fn remove(&self, id: GroupId) -> Result<(), GroupError> {
         let mut budget = self.client.budget();
         let plan = self.client.fresh_plan(id, &budget).await?;
-        let sealed = self.client.call(id, plan.clone(), &LeaderCall::Seal, &mut budget).await;
-        // The leader removes a sealed group too, and may be gone before it has responded.
-        if let Err(error) = sealed
-            && self.client.plan_of(id, plan.generation).is_some()
-        {
-            return Err(error);
-        }
-
+        self.seal(id, &plan, &mut budget).await?;
         self.drop_plan(id, &plan, &mut budget).await.map_err(|_| budget.unknown(id))
+    }
+
+    async fn seal(
+        &self,
+        id: GroupId,
+        plan: &Arc<GroupPlan>,
+        budget: &mut RetryBudget,
+    ) -> Result<(), GroupError> {
+        match self.client.call(id, plan.clone(), &LeaderCall::Seal, budget).await {
+            // The leader removes a sealed group too, and may be gone before it has responded.
+            Err(error) if self.client.plan_of(id, plan.generation).is_some() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns those of the groups whose timers were held.
+    pub(crate) async fn release_timers(&self, mut ids: Vec<GroupId>) -> Result<Vec<GroupId>, GroupError> {
+        self.client.read_catalog().await?;
+        // Only a cluster with version 6 has such groups, so each member knows the command.
+        ids.retain(|id| self.client.catalog.plan(*id).is_some_and(|plan| plan.holds_timers));
+
+        for ids in ids.chunks(self.client.batch_size()) {
+            let mut budget = self.client.budget();
+            let revision = self.client.change(&CatalogCommand::ReleaseTimers(ids.to_vec()), &budget).await?;
+            self.client.until_revision(revision, &mut budget).await;
+        }
+        Ok(ids)
     }
 
     pub(crate) async fn abandon(&self, id: GroupId) -> Result<(), GroupError> {

@@ -117,7 +117,9 @@ impl TimerTask {
             None => return Ok(true),
         };
         self.preparer.check_readers(&command)?;
-        if let Some(mark) = self.preparer.node.proposals.mark().filter(|_| command.is_wake()) {
+        if command.is_wake()
+            && let Some(mark) = self.preparer.node.proposals.mark()
+        {
             command.mark(mark);
         }
         self.preparer.prepare(&mut command, self.within).await?;

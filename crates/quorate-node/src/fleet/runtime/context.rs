@@ -111,6 +111,8 @@ pub(crate) struct DriverContext {
     pub(crate) unsynced: VecDeque<UnsyncedWrite>,
     /// Permits to load a state. Otherwise, the commands of loaded replicas would wait behind all other loads.
     pub(crate) loading: ReplicaSemaphore,
+    /// Whether all work on the states waits until the program is [checked](crate::state::checks::row_check) against the rows.
+    pub(crate) awaits_row_check: bool,
     /// Permits to build a snapshot, and the replicas that wait for one.
     pub(crate) building: Arc<Semaphore>,
     pub(crate) builders: PermitQueue<OwnedSemaphorePermit>,
@@ -296,7 +298,9 @@ impl DriverContext {
     /// Passes free permits to the replicas that wait for them.
     pub(crate) fn pass_permits(&mut self) {
         let ready = &mut self.ready;
-        self.loading.wake_waiting(ready);
+        if !self.awaits_row_check {
+            self.loading.wake_waiting(ready);
+        }
         self.builders.revoke_unused(self.now, ready);
         while self.builders.grant(ready, || self.building.clone().try_acquire_owned().ok()) {}
         self.opening.wake_waiting(ready);

@@ -104,6 +104,8 @@ pub(crate) enum DriverRequest {
     Damaged(oneshot::Sender<Option<Vec<(GroupId, ReplicaId)>>>),
     /// At this revision, this node's catalog had all changes from before its start.
     CatalogIsCurrent(u64),
+    /// The program has passed the check of the rows, so the replicas may load their states.
+    RowsChecked,
     /// Follows [`DriverRequest::CatalogIsCurrent`]. Replicas that leave the catalog from now on are not
     /// [superseded](crate::fleet::operations::recovery::superseded).
     EndKeeping,
@@ -260,6 +262,7 @@ impl FleetDriver {
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
             loading: ReplicaSemaphore::new(setup.limits.workers.div_ceil(2)),
+            awaits_row_check: inner.local.state().application.schema_version().is_some(),
             building: semaphore(setup.limits.snapshots),
             builders: PermitQueue::new(),
             checkpoints: Default::default(),
@@ -571,6 +574,7 @@ impl FleetDriver {
             DriverRequest::Seed(seed) => self.create_seeded(*seed)?,
             DriverRequest::Damaged(caller) => drop(caller.send(self.damaged())),
             DriverRequest::CatalogIsCurrent(revision) => self.restore_watermark(revision)?,
+            DriverRequest::RowsChecked => self.context.awaits_row_check = false,
             DriverRequest::EndKeeping => self.end_keeping(),
             DriverRequest::Superseded(caller) => drop(caller.send(self.superseded())),
             DriverRequest::DeleteSuperseded(keys) => self.delete_superseded(keys)?,

@@ -232,7 +232,10 @@ impl GroupReplica {
         }
         self.start_next_job(context);
 
-        let next_wake = if self.leads() { self.machine.next_timer(context.key_retention) } else { None };
+        // After a start, the plan is unknown until the catalog has caught up.
+        let holds_timers = self.plan.as_ref().is_none_or(|plan| plan.holds_timers);
+        let next_wake =
+            if self.leads() { self.machine.next_timer(context.key_retention, holds_timers) } else { None };
         self.leading.set_next_wake(&context.setup.timers, self.replica_id(), next_wake);
         let migrating = (self.leads() && self.machine.has_migration()).then_some(&self.machine);
         self.leading.set_migrating(&context.setup.migrating, self.replica_id(), migrating);

@@ -5,7 +5,7 @@
 //! | 3 | 0.1.3 | all formats up to that release. A log has this version until an entry raises it |
 //! | 4 | 0.1.4 | the entry that raises the version; the named encoding; snapshot 6; Raft metadata 5; sector stamps in the logs |
 //! | 5 | 0.1.5 | compressed commands; digests of idempotency keys without default fields; snapshot 7; Raft metadata 6; deadlines in calls to groups |
-//! | 6 | 0.2.0 | digests of requests with an id, in entries and sessions; ordered batches with a key; keys as digests, with a retention; marked commands, and steps of migrations; snapshot 8; Raft metadata 7 |
+//! | 6 | 0.2.0 | digests of requests with an id, in entries and sessions; ordered batches with a key; keys as digests, with a retention; marked commands, and steps of migrations; edits of the replicated metadata; held timers of groups; snapshot 8; Raft metadata 7 |
 //!
 //! The version never falls. `members/version.rs` says when it rises.
 //!

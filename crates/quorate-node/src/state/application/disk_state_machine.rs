@@ -19,7 +19,7 @@ use crate::state::application::command::{Format, LogCommand, Mark, SessionReply}
 use crate::state::application::digest::{BY_NAME, write_digest};
 use crate::state::application::erased::{ApplyPoint, answer};
 use crate::state::application::error::StateError;
-use crate::state::application::migration::{Migration, MigrationStep};
+use crate::state::application::migration::{CheckProgress, Migration, MigrationStep};
 use crate::state::application::state_machine::{Snapshot, StateMachine};
 use crate::state::application::table_query::{PrintRow, TableQuery, TableResult};
 
@@ -210,6 +210,13 @@ pub trait DiskStateMachine: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     fn schema_digest(_version: u32) -> Option<u32> {
         None
+    }
+
+    /// Checks a changed program against some more rows of the storage engine, if [`SCHEMA_VERSION`](Self::SCHEMA_VERSION) is set. `None`
+    /// once all have passed. Blocks.
+    #[doc(hidden)]
+    fn check_rows(&self) -> Result<Option<CheckProgress>, Failed> {
+        Ok(None)
     }
 
     /// The work that this program has left to do on the data. Is called after each batch, and may run beside the next one.

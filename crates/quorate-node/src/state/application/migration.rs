@@ -31,6 +31,21 @@ pub struct MigrationStep {
     pub frees_space: bool,
 }
 
+/// How far the check of a changed program against the stored rows has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CheckProgress {
+    /// Size of the rows that have passed.
+    pub checked_bytes: u64,
+    /// Size of all rows.
+    pub total_bytes: u64,
+}
+
+impl CheckProgress {
+    pub(crate) fn percent(self) -> u64 {
+        (self.checked_bytes.saturating_mul(100) / self.total_bytes.max(1)).min(99)
+    }
+}
+
 impl Migration {
     /// Whether a step has an effect while commands get this mark.
     pub(crate) fn can_advance(&self, mark: Option<Mark>) -> bool {

@@ -13,7 +13,7 @@ use crate::state::application::disk_state_machine::{
     ApplyCommand, Batch, Disk, DiskStateMachine, Failed, RaftMetadataChanges, Run, io_error,
 };
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine};
-use crate::state::application::migration::{Migration, MigrationStep};
+use crate::state::application::migration::{CheckProgress, Migration, MigrationStep};
 
 /// Opens the states of an application, behind an interface of bytes.
 pub(crate) trait UntypedStoreOpener: Send + Sync + 'static {
@@ -38,6 +38,9 @@ pub(crate) trait StateStore: Send + Sync {
 
     /// See [`DiskStateMachine::next_wake`].
     fn next_wake(&self) -> Result<Option<Time>, Failed>;
+
+    /// See [`DiskStateMachine::check_rows`].
+    fn check_rows(&self) -> Result<Option<CheckProgress>, Failed>;
 
     /// See [`DiskStateMachine::migration`].
     fn migration(&self) -> Result<Option<Migration>, Failed>;
@@ -129,6 +132,10 @@ impl<S: DiskStateMachine> StateStore for TypedStore<S> {
 
     fn next_wake(&self) -> Result<Option<Time>, Failed> {
         S::next_wake(&self.state)
+    }
+
+    fn check_rows(&self) -> Result<Option<CheckProgress>, Failed> {
+        self.state.check_rows()
     }
 
     fn migration(&self) -> Result<Option<Migration>, Failed> {

@@ -7,8 +7,11 @@
 //! These entries have envelopes of their own (`state/application/command.rs`), which earlier versions cannot read.
 //! Snapshots and the Raft metadata contain the two values only once they are used.
 
+use std::iter::zip;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::time::Time;
 use crate::state::application::cluster_version::ClusterVersion;
@@ -23,6 +26,8 @@ use crate::state::records::idempotency::{IdempotencyTable, KeyRetention};
 const ENVELOPE_WAKE: u8 = 5;
 /// The envelope of a change of the replicated metadata. Its payload is the revision that it replaces, in eight bytes, and then its content.
 const ENVELOPE_METADATA: u8 = 6;
+/// The envelope of an edit of the replicated metadata. Its payload is a [`MetadataEdit`] in postcard. From cluster version 6.
+const ENVELOPE_METADATA_EDIT: u8 = 14;
 /// The envelope of an entry that drops the idempotency keys of an idle group in a fleet. Its payload is the timestamp, and from cluster version 6 on the retention.
 const ENVELOPE_KEY_EXPIRY: u8 = 9;
 
@@ -56,6 +61,50 @@ pub struct ReplicatedMetadata {
 impl ReplicatedMetadata {
     /// Maximum size of the content, in bytes. A state on disk stores it with each transaction.
     pub const BYTES_MAX: usize = 16 * 1024;
+    /// The same in a fleet, from cluster version 6 on. Its catalog is in memory.
+    pub const FLEET_BYTES_MAX: usize = 1024 * 1024;
+}
+
+/// Replaces the middle of the replicated metadata. If each change held the whole content, the log would take 2 GB for 10,000 access tokens.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MetadataEdit {
+    /// The revision that it replaces.
+    replaced: u64,
+    /// The bytes that stay at the beginning and at the end.
+    kept_before: usize,
+    kept_after: usize,
+    middle: Bytes,
+    /// Of the whole content after the edit.
+    digest: u128,
+}
+
+impl MetadataEdit {
+    /// `known` may have another revision than `replaced`. The edit then holds the whole content.
+    fn new(known: &ReplicatedMetadata, replaced: u64, content: &[u8]) -> Self {
+        let old = if known.revision == replaced { &known.bytes[..] } else { &[] };
+        let kept_before = zip(old, content).take_while(|(old, new)| old == new).count();
+        let old_rest = old.split_at(kept_before).1;
+        let rest = content.split_at(kept_before).1;
+        let kept_after =
+            zip(old_rest.iter().rev(), rest.iter().rev()).take_while(|(old, new)| old == new).count();
+
+        let middle = Bytes::copy_from_slice(rest.split_at(rest.len() - kept_after).0);
+        Self { replaced, kept_before, kept_after, middle, digest: xxh3_128(content) }
+    }
+
+    /// The new content. `None` if the edit was made for another content.
+    fn applied_to(&self, old: &ReplicatedMetadata) -> Option<Bytes> {
+        if self.replaced != old.revision {
+            return None;
+        }
+        let (before, rest) = old.bytes.split_at_checked(self.kept_before)?;
+        let after = rest.get(rest.len().checked_sub(self.kept_after)?..)?;
+        let content = [before, &self.middle, after].concat();
+
+        let is_valid =
+            content.len() <= ReplicatedMetadata::FLEET_BYTES_MAX && xxh3_128(&content) == self.digest;
+        is_valid.then(|| content.into())
+    }
 }
 
 impl TimeAndMetadata {
@@ -73,18 +122,17 @@ impl TimeAndMetadata {
     /// Applies the timestamp of a command, and its change of the replicated metadata.
     pub(crate) fn advance(&mut self, index: u64, command: &LogCommand) {
         self.time = self.at(index, command).time;
-        if let Some((replaced, bytes)) = command.metadata()
-            && replaced == self.metadata.revision
-        {
-            self.metadata = ReplicatedMetadata { revision: index, bytes: Bytes::copy_from_slice(bytes) };
+        if let Some(bytes) = command.metadata_edit().and_then(|edit| edit.applied_to(&self.metadata)) {
+            self.metadata = ReplicatedMetadata { revision: index, bytes };
         }
     }
 
     /// The reply to the next command, if it sets the replicated metadata: whether the metadata has the requested content afterwards. So a
     /// duplicate of a successful change succeeds too, without a session.
     pub(crate) fn reply_to(&self, command: &LogCommand) -> Option<ApplyReply> {
-        let (replaced, bytes) = command.metadata()?;
-        let is_set = replaced == self.metadata.revision || bytes == self.metadata.bytes;
+        let edit = command.metadata_edit()?;
+        let is_set =
+            edit.applied_to(&self.metadata).is_some() || edit.digest == xxh3_128(&self.metadata.bytes);
         Some(ApplyReply::Response(vec![u8::from(is_set)].into()))
     }
 }
@@ -127,6 +175,14 @@ impl LogCommand {
         Self { envelope: ENVELOPE_METADATA, ..Self::new([&replaced.to_le_bytes(), bytes].concat().into()) }
     }
 
+    /// The same from cluster version 6 on. It holds only what differs from the `known` metadata.
+    pub(crate) fn edit_metadata(known: &ReplicatedMetadata, replaced: u64, bytes: &[u8]) -> Self {
+        let Ok(payload) = encode(&MetadataEdit::new(known, replaced, bytes)) else {
+            unreachable!("postcard encodes numbers and bytes")
+        };
+        Self { envelope: ENVELOPE_METADATA_EDIT, ..Self::new(payload) }
+    }
+
     /// Whether the command is small and depends on the time, as the renewal of an application's lease does. It overtakes other commands
     /// that wait, and may exceed the limits in flight a little.
     pub(crate) fn is_urgent(&self) -> bool {
@@ -165,11 +221,17 @@ impl LogCommand {
         }
     }
 
-    /// The revision that a change of the replicated metadata replaces, and its content.
-    pub(crate) fn metadata(&self) -> Option<(u64, &[u8])> {
-        let (replaced, bytes) =
-            self.payload.split_first_chunk().filter(|_| self.envelope == ENVELOPE_METADATA)?;
-        (bytes.len() <= ReplicatedMetadata::BYTES_MAX).then_some((u64::from_le_bytes(*replaced), bytes))
+    /// `None` unless the command changes the replicated metadata.
+    pub(crate) fn metadata_edit(&self) -> Option<MetadataEdit> {
+        match self.envelope {
+            ENVELOPE_METADATA_EDIT => decode(&self.payload).ok(),
+            ENVELOPE_METADATA => {
+                let (replaced, bytes) = self.payload.split_first_chunk()?;
+                let whole = || MetadataEdit::new(&Default::default(), u64::from_le_bytes(*replaced), bytes);
+                (bytes.len() <= ReplicatedMetadata::BYTES_MAX).then(whole)
+            }
+            _ => None,
+        }
     }
 }
 
@@ -208,6 +270,52 @@ mod tests {
             (reply[0], extras.metadata.revision)
         });
         assert_eq!(results, [(1, 5), (1, 5), (0, 5), (1, 8)]);
-        assert_eq!(LogCommand::set_metadata(8, &[0; ReplicatedMetadata::BYTES_MAX + 1]).metadata(), None);
+        assert_eq!(
+            LogCommand::set_metadata(8, &[0; ReplicatedMetadata::BYTES_MAX + 1]).metadata_edit(),
+            None
+        );
+    }
+
+    #[test]
+    fn an_edit_holds_only_the_difference_and_applies_once() {
+        let mut extras = TimeAndMetadata::default();
+        let contents = ["aaaa", "aaaaaa", "aabaaaa", "aa", "", "xyz", "xyz", "wxyz", "wx"];
+        for (index, content) in (1..).zip(contents) {
+            let content = [&"-".repeat(1000 * usize::from(index < 5)), content].concat();
+            let edit = LogCommand::edit_metadata(&extras.metadata, index - 1, content.as_bytes());
+            assert!(index == 1 || edit.payload.len() < 40, "{index}");
+            for at in [index, 100] {
+                assert_eq!(extras.reply_to(&edit).unwrap().into_result().unwrap().bytes, [1][..]);
+                extras.advance(at, &edit);
+                assert_eq!(
+                    extras.metadata,
+                    ReplicatedMetadata { revision: index, bytes: content.clone().into() }
+                );
+            }
+        }
+
+        let other = ReplicatedMetadata { revision: 9, bytes: "zx".into() };
+        let foreign = LogCommand::edit_metadata(&other, 9, b"zxy");
+        assert_eq!(extras.reply_to(&foreign).unwrap().into_result().unwrap().bytes, [0][..]);
+        extras.advance(10, &foreign);
+        assert_eq!(extras.metadata.bytes, "wx");
+
+        extras.advance(
+            11,
+            &LogCommand::edit_metadata(&ReplicatedMetadata::default(), 9, b"from a node that lags"),
+        );
+        assert_eq!(extras.metadata.bytes, "from a node that lags");
+    }
+
+    /// Never change these bytes: logs have stored them.
+    #[test]
+    fn an_edit_is_stored_in_this_form() {
+        let edit =
+            MetadataEdit { replaced: 5, kept_before: 1, kept_after: 2, middle: "x".into(), digest: 300 };
+        assert_eq!(encode(&edit).unwrap(), [5, 1, 2, 1, b'x', 0xac, 2][..]);
+        assert_eq!(
+            MetadataEdit::new(&Default::default(), 0, b"").digest,
+            0x99aa_06d3_0147_98d8_6001_c324_468d_497f
+        );
     }
 }

@@ -359,7 +359,9 @@ impl Importer {
     ) -> Result<Restored, GroupError> {
         // A restore would make do with fewer voters if a node has not joined yet.
         self.groups.check(&group.placement, &self.client.budget()).await?;
-        self.restorer.restore_from(origin, Some(digest), group.clone(), state.clone()).await
+        self.restorer
+            .restore_from(origin, Some(digest), group.clone(), state.clone(), Default::default())
+            .await
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -11,6 +12,7 @@ use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
 use super::Backups;
+use super::options::{GroupRestore, RestoreOptions};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::status::LogPosition;
 use crate::api::time::Time;
@@ -20,6 +22,7 @@ use crate::fleet::model::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::{GroupExtras, SavedState};
 use crate::fleet::model::types::{GroupId, Limits, Placement};
+use crate::fleet::model::wire::{CallOutcome, LeaderCall};
 use crate::fleet::operations::backup_writer::{SavedGroup, blocking, store};
 use crate::fleet::operations::groups::GroupAdmin;
 use crate::fleet::operations::groups::seed::{ReplacedGroup, SeededGroup};
@@ -29,6 +32,7 @@ use crate::fleet::operations::recovery::survivors::{Recovery, RestoreVerdict, is
 use crate::offline::inspect::Survivor;
 use crate::offline::recover::RecoverError;
 use crate::offline::restore::GAP_RANDOM;
+use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::fingerprint::mix;
 use crate::state::application::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupFile, open_file};
@@ -79,8 +83,8 @@ impl Restored {
         if self.live == 0 {
             return Ok(self);
         }
-        let cause = "it exists, and a restore overwrites no state. To look at its older state, restore it into another cluster. To go \
-                     back to that state, take a backup, remove the group, and repeat this restore";
+        let cause = "it exists, and a restore overwrites no state by itself. To look at its older state, restore it under another id \
+                     (--as ID). To go back to that state, take a backup, and replace the group (--replace)";
         Err(BackupError::NotRestored { what: format!("group {group}"), cause: cause.to_owned() })
     }
 }
@@ -186,35 +190,37 @@ impl Restorer {
     pub(crate) async fn recover(&self, file: PathBuf) -> Result<Restored, BackupError> {
         SavedGroups::refuse_existing(file.clone()).await?;
         store(self.backups.salvage().await?, file.clone(), BackupFile::finish).await?;
-        self.restore(file, None).await
+        self.restore(file, &RestoreOptions::default()).await
     }
 
-    /// Restores the groups with these `ids`, or else all groups and the replicated metadata.
+    /// Restores the chosen groups, or else all groups and the replicated metadata.
     pub(crate) async fn restore(
         &self,
         file: PathBuf,
-        ids: Option<&BTreeSet<GroupId>>,
+        options: &RestoreOptions,
     ) -> Result<Restored, BackupError> {
+        options.check()?;
         let saved = SavedGroups::open(file).await?;
         let origin = saved.origin;
         let metadata = saved.metadata.clone();
 
         self.client.read_catalog().await.map_err(|error| not_restored("the backup".to_owned(), &error))?;
-        let existing = self.client.groups().into_iter().collect();
+        let listed = self.client.list_groups(0.., usize::MAX);
+        let existing = &BTreeMap::from_iter(listed.iter().map(|group| (group.id, group.generation)));
         let restore = |group: SavedGroup, EncodedState(state)| async move {
-            if ids.is_some_and(|ids| !ids.contains(&group.id)) {
+            let Some((group, how)) = options.for_group(group, existing) else {
                 return Ok(Restored::default());
-            }
+            };
             let note = if origin.is_stale { ", of which the file may hold the only copy now," } else { "" };
             let what = format!("group {}{note}", group.id);
             let id = group.id;
-            let restored = self.restore_group(origin, group, state).await;
+            let restored = self.restore_group(origin, group, state, how).await;
             let restored = restored.map_err(|error| not_restored(what, &error))?;
-            if ids.is_some() { restored.of_chosen(id) } else { Ok(restored) }
+            if options.only.is_some() { restored.of_chosen(id) } else { Ok(restored) }
         };
-        let mut restored = saved.restore_each(&existing, restore).await?;
+        let mut restored = saved.restore_each(existing, restore).await?;
 
-        if !metadata.is_empty() && ids.is_none() {
+        if !metadata.is_empty() && options.only.is_none() {
             let is_set = self.restore_metadata(metadata).await;
             let is_set =
                 is_set.map_err(|error| not_restored("the replicated metadata".to_owned(), &error))?;
@@ -243,12 +249,13 @@ impl Restorer {
         origin: Origin,
         saved: SavedGroup,
         state: StateBytes,
+        how: GroupRestore,
     ) -> Result<Restored, GroupError> {
         // A recovery continues the group that it was taken from, and so keeps its source.
         let parts =
             [origin.cluster_id.0 as u64, origin.catalog_index, saved.id, saved.generation, saved.index];
         let source = (!origin.is_stale).then(|| parts.into_iter().fold(2, mix));
-        self.restore_from(origin, source, saved, state).await
+        self.restore_from(origin, source, saved, state, how).await
     }
 
     /// `source` identifies the saved state. The group keeps it, so that a repetition can be told from another backup.
@@ -258,15 +265,28 @@ impl Restorer {
         source: Option<u64>,
         saved: SavedGroup,
         state: StateBytes,
+        how: GroupRestore,
     ) -> Result<Restored, GroupError> {
         let SavedGroup { id, index, .. } = saved;
         // A group that was restored from this file before has used the indexes after the fixed gap.
-        let index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
+        let mut index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
         self.client.read_catalog().await?;
+        self.check_hold(how)?;
 
-        let old = self.existing_group(id);
+        let mut old = self.existing_group(id);
+        // A recovery continues the group, so it must not release the timers.
+        let holds_timers =
+            how.holds_timers || origin.is_stale && old.as_ref().is_some_and(|old| old.plan.holds_timers);
         let mut truncated = Vec::new();
-        if let Some(ReplacedGroup { plan, .. }) = &old {
+        if let Some(old) = &mut old
+            && how.replaces == Some(old.plan.generation)
+            && !self.is_stateless(id, &old.plan).await
+        {
+            // The clients of the old group have seen its indexes, as revisions and as positions in its feed.
+            index = index.max(self.last_index(id, &old.plan).await?);
+            old.is_live = true;
+            old.unasked.clear();
+        } else if let Some(ReplacedGroup { plan, .. }) = &old {
             match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
                 RestoreVerdict::Keep => {
                     if is_unfinished(plan) {
@@ -296,7 +316,9 @@ impl Restorer {
 
         let extras_bytes = saved.extras_bytes.map_or(0, usize::from);
         let state = SavedState { index, extras_bytes, bytes: state };
-        self.groups.create_in_place_of(old, SeededGroup { id, placement, state, source }).await?;
+        self.groups
+            .create_in_place_of(old, SeededGroup { id, placement, state, source, holds_timers })
+            .await?;
         Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
     }
 
@@ -305,7 +327,36 @@ impl Restorer {
         let plan = self.client.catalog.plan(id)?;
         let nodes = plan.replica_ids.iter().map(|replica_id| replica_id.node);
         let unasked = nodes.filter(|node| self.client.hosting_node(*node).is_none()).collect();
-        Some(ReplacedGroup { plan, unasked })
+        Some(ReplacedGroup { plan, unasked, is_live: false })
+    }
+
+    /// A member of release 0.1.5 would ignore the hold, and fire the timers when it leads.
+    fn check_hold(&self, how: GroupRestore) -> Result<(), GroupError> {
+        if how.holds_timers && self.client.inner().local.state().cluster_version() < ClusterVersion::V6 {
+            let cause = "timers can be held only from cluster version 6 on; complete the upgrade of this cluster first";
+            return Err(GroupError::Invalid { cause: cause.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Whether an interrupted restore is known to have left a group without a state.
+    async fn is_stateless(&self, group: GroupId, plan: &GroupPlan) -> bool {
+        is_unfinished(plan) && self.recovery.has_no_state(group, plan).await == Ok(true)
+    }
+
+    /// The commit index of a group that is to be replaced. 0 if the group is sealed already.
+    async fn last_index(&self, group: GroupId, plan: &Arc<GroupPlan>) -> Result<u64, GroupError> {
+        let call = LeaderCall::ReadIndex { by_lease: false };
+        match self.client.call(group, plan.clone(), &call, &mut self.client.budget()).await {
+            Ok(CallOutcome::Index(index)) => Ok(index),
+            Ok(_) => Ok(0),
+            Err(error) => Err(GroupError::Invalid {
+                cause: format!(
+                    "the group to replace does not respond ({error}); try again. If it has lost its quorum, first use `group remove \
+                     --abandon`"
+                ),
+            }),
+        }
     }
 
     /// Adapts the saved placement to the members of this cluster.
@@ -345,7 +396,7 @@ impl Restorer {
         };
         Err(GroupError::Invalid {
             cause: format!(
-                "{cause}; use a new cluster, or remove the group first. To keep it, restore only the other groups"
+                "{cause}; use a new cluster, or name the group and add --replace. To keep it, restore only the other groups"
             ),
         })
     }
@@ -420,7 +471,9 @@ impl Restorer {
                 "an empty group {id} was created after its recovery began; remove it, and restore the file again"
             ));
         }
-        Err(format!("this cluster has a group {id} of its own; remove it, or restore into a new cluster"))
+        Err(format!(
+            "this cluster has a group {id} of its own; name it and add --replace or --as, or restore into a new cluster"
+        ))
     }
 
     /// Whether the group of this unfinished plan is known to have reached a placement since.
@@ -512,15 +565,15 @@ impl SavedGroups {
     /// The `existing` groups come first, so that none is added to those of another backup.
     pub async fn restore_each<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(
         self,
-        existing: &BTreeSet<GroupId>,
+        existing: &BTreeMap<GroupId, u64>,
         restore: impl Fn(SavedGroup, EncodedState) -> F,
     ) -> Result<Restored, E> {
         let [first, second] = self.decoders;
         let mut total = self.named;
         if !existing.is_empty() {
-            total = Self::restore_chosen(first, |id| existing.contains(id), &restore, total).await?;
+            total = Self::restore_chosen(first, |id| existing.contains_key(id), &restore, total).await?;
         }
-        Self::restore_chosen(second, |id| !existing.contains(id), &restore, total).await
+        Self::restore_chosen(second, |id| !existing.contains_key(id), &restore, total).await
     }
 
     async fn restore_chosen<E: From<BackupError>, F: Future<Output = Result<Restored, E>>>(

@@ -41,6 +41,7 @@ pub(crate) struct SeededGroup {
     pub(crate) state: SavedState,
     /// Identifies the backup that the state is from.
     pub(crate) source: Option<u64>,
+    pub(crate) holds_timers: bool,
 }
 
 /// The group whose id a new one takes.
@@ -48,6 +49,8 @@ pub(crate) struct ReplacedGroup {
     pub(crate) plan: Arc<GroupPlan>,
     /// Those of its nodes whose logs the recovery did not examine.
     pub(crate) unasked: BTreeSet<NodeId>,
+    /// Whether it still commits. It is then sealed first, or nodes with an outdated catalog would go on acknowledging its writes.
+    pub(crate) is_live: bool,
 }
 
 /// A seed that the application has decoded.
@@ -67,7 +70,7 @@ impl GroupAdmin {
         snapshot: GroupSnapshot,
     ) -> Result<(), GroupError> {
         let placement = self.placer.resolve(id, placement, &self.client.budget()).await?;
-        let new = SeededGroup { id, placement, state: snapshot.into(), source: None };
+        let new = SeededGroup { id, placement, state: snapshot.into(), source: None, holds_timers: false };
         self.create_in_place_of(None, new).await
     }
 
@@ -80,7 +83,7 @@ impl GroupAdmin {
         new: SeededGroup,
     ) -> Result<(), GroupError> {
         let client = &self.client;
-        let SeededGroup { id, placement, state, source } = new;
+        let SeededGroup { id, placement, state, source, holds_timers } = new;
         self.check(&placement, &client.budget()).await?;
         self.check_space(id, state.bytes.len(), old.as_ref()).await?;
 
@@ -96,7 +99,11 @@ impl GroupAdmin {
         let load_time = load_began.elapsed();
 
         let now = client.preparer.prepare_seed(&seed.machine, budget.left()).await?;
-        let label = self.add_to_catalog(id, placement, old.as_ref(), &mut budget).await?;
+        if let Some(ReplacedGroup { plan, is_live: true, .. }) = &old {
+            self.seal(id, plan, &mut budget).await?;
+            budget = client.budget();
+        }
+        let label = self.add_to_catalog(id, placement, holds_timers, old.as_ref(), &mut budget).await?;
         let generation = label.replica_id.since;
 
         let store_began = Instant::now();
@@ -159,18 +166,25 @@ impl GroupAdmin {
         &self,
         group: GroupId,
         placement: Placement,
+        holds_timers: bool,
         old: Option<&ReplacedGroup>,
         budget: &mut RetryBudget,
     ) -> Result<Label, GroupError> {
         let node = self.client.setup.node;
         let change = match old {
-            None => CatalogCommand::Create { group, placement: placement.clone(), seeded_on: Some(node) },
+            None => CatalogCommand::Create {
+                group,
+                placement: placement.clone(),
+                seeded_on: Some(node),
+                holds_timers,
+            },
             Some(old) => CatalogCommand::Replace {
                 group,
                 generation: old.plan.generation,
                 placement: placement.clone(),
                 seeded_on: node,
                 unasked: old.unasked.clone(),
+                holds_timers,
             },
         };
 

@@ -86,6 +86,9 @@ pub struct GroupSurvey {
     pub placement: Placement,
     /// Whether it has not arrived there yet.
     pub is_moving: bool,
+    /// Whether it was restored with its [timers held](crate::fleet::RestoreOptions::hold_timers).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_timers: bool,
     /// The status of each replica, or why there is none.
     pub replicas: BTreeMap<NodeId, Result<GroupStatus, String>>,
 }
@@ -147,7 +150,12 @@ impl Surveys {
             (node, status.unwrap_or_else(late).map_err(|error| error.to_string()))
         });
         let replicas = join_all(queries).await.into_iter().collect();
-        Ok(GroupSurvey { placement: plan.placement.clone(), is_moving: plan.is_moving, replicas })
+        Ok(GroupSurvey {
+            placement: plan.placement.clone(),
+            is_moving: plan.is_moving,
+            holds_timers: plan.holds_timers,
+            replicas,
+        })
     }
 
     fn status_timeout(&self) -> Duration {

@@ -128,7 +128,7 @@ impl FleetDriver {
             replica.review_retention(&self.context.setup);
         }
 
-        if slots.has_unused() && !self.context.checkpoints.is_destroying {
+        if slots.has_unused() && !self.context.checkpoints.is_destroying && !self.context.awaits_row_check {
             self.context.checkpoints.is_destroying = true;
             self.context.run(NO_REPLICA, move || {
                 slots.destroy_unused();

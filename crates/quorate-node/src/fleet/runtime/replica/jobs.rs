@@ -17,6 +17,9 @@ impl GroupReplica {
     /// Gives the state machine its next job, if it has none.
     pub(super) fn start_next_job(&mut self, context: &mut DriverContext) {
         let now = context.now;
+        if context.awaits_row_check {
+            return context.loading.queue(self.key());
+        }
         if self.loading.is_pending() {
             return self.loading.start(&self.core, &self.machine, context, self.group);
         }

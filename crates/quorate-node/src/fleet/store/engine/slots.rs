@@ -25,6 +25,7 @@ use crate::fleet::store::replica_state::{AnyState, Typed, rows};
 use crate::state::application::disk_state_machine::{Disk, Failed};
 use crate::state::application::erased::ApplicationState;
 use crate::state::application::error::StateError;
+use crate::state::application::migration::CheckProgress;
 use crate::state::application::store::{StateStore, TypedStore, call, stopped};
 use crate::storage::groups_folder::{GroupSnapshots, GroupStorage};
 
@@ -189,6 +190,11 @@ impl Slots {
             "it belongs to the data directory {found}, not to {}; put it back there",
             self.owner
         )))
+    }
+
+    /// One step of the check of a changed program. It covers all slots, so any state can do it.
+    pub(crate) fn check_rows(&self) -> io::Result<Option<CheckProgress>> {
+        self.call(|engine| engine.store(self.guard(0, false), 0, None).0.check_rows())
     }
 
     /// Calls the engine, and turns a panic into an error.

@@ -90,11 +90,12 @@ impl ReplicaState {
         self.published().usage.bytes()
     }
 
-    /// `key_retention` is the setting of the cluster.
-    pub(crate) fn next_timer(&self, key_retention: KeyRetention) -> Option<GroupTimer> {
+    /// `key_retention` is the setting of the cluster. Keys also expire while the timers of the application are held.
+    pub(crate) fn next_timer(&self, key_retention: KeyRetention, holds_timers: bool) -> Option<GroupTimer> {
         let published = self.published();
         let key_expiry = published.keys.as_ref().and_then(|keys| keys.next_expiry(key_retention));
-        let timers = [(published.next_wake, TimerKind::Wake), (key_expiry, TimerKind::KeyExpiry)];
+        let next_wake = if holds_timers { None } else { published.next_wake };
+        let timers = [(next_wake, TimerKind::Wake), (key_expiry, TimerKind::KeyExpiry)];
         timers.into_iter().filter_map(|(due, kind)| Some(GroupTimer { due: due?, kind })).min()
     }
 
