@@ -398,11 +398,25 @@ impl MainGroup {
 
     /// Starts the work of a node that has entered its cluster, or waits to be added. It announces `attributes` to the leader.
     pub(crate) fn start_work_of_member(self: &Arc<Self>, attributes: AttributesChange) {
-        self.spawn(|group| async move { group.joining.announce().await });
+        if !self.checks_rows_of_groups() {
+            self.start_announcing();
+        }
         self.spawn(|group| async move { group.foreign_nodes.watch_for_second_restore().await });
         self.spawn(|group| async move { group.joining.announce_attributes(attributes).await });
         self.spawn(|group| async move { group.log_repair.keep_voters().await });
         self.spawn(|group| async move { group.verifier.keep_comparing().await });
+    }
+
+    /// Whether this is the catalog of a fleet on tables, which [checks](crate::state::checks::row_check) its program after this group has
+    /// started.
+    pub(crate) fn checks_rows_of_groups(&self) -> bool {
+        self.local.fleet().has_groups() && self.local.state().application.schema_version().is_some()
+    }
+
+    /// Call this only once the program has passed the check of the rows. When the last member announces a new version, the new indexes begin,
+    /// and the former program can no longer start.
+    pub(crate) fn start_announcing(self: &Arc<Self>) {
+        self.spawn(|group| async move { group.joining.announce().await });
     }
 
     fn leader_connection(&self) -> LeaderConnection {

@@ -168,7 +168,9 @@ async fn the_timers_of_a_restored_group_are_held_until_their_release() {
         server = Server::start(fleet::<true>, 1, &folder.path().join("new")).await;
     }
 
-    assert!(server.run("group release-timers 1-100", 0).await.contains("fire now: 1"));
+    server.run(&format!("backup --to {}/held", folder.path().display()), 0).await;
+    server.run(&format!("group restore --from {}/held 1 --replace", folder.path().display()), 0).await;
+    assert!(server.run("group release-timers 1-9999999999999", 0).await.contains("fire now: 1"));
     server.until_expired(" --group 1").await;
     server.process.terminate().await;
 }

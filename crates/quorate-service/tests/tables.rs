@@ -150,6 +150,7 @@ async fn an_operator_counts_reads_and_dumps_the_rows() {
     shop.run(&at, &format!("dump --to {dir}/live"), 0).await;
     shop.run(&at, &format!("backup --to {dir}/backup"), 0).await;
     assert_eq!(shop.start(&format!("dump --from {dir}/backup --to {dir}/saved")).ended().await.0, 0);
+    assert_eq!(shop.start(&format!("dump --from {dir}/backup --to {dir}/./backup")).ended().await.0, 2);
     let [live, saved] =
         ["live", "saved"].map(|name| std::fs::read_to_string(folder.path().join(name)).unwrap());
     assert_eq!(live, saved);

@@ -45,9 +45,10 @@ pub(crate) trait AnyRow {
 
     fn key(&self) -> &dyn Any;
 
-    fn key_as_json(&self) -> serde_json::Result<String>;
+    /// Fails if JSON would change the key.
+    fn key_as_json(&self) -> Result<String, quorate_codec::Error>;
 
-    /// Fails if JSON would change the value.
+    /// The same for the value.
     fn value_as_json(&self) -> Result<Vec<u8>, quorate_codec::Error>;
 
     /// The [`RowContent`].
@@ -96,8 +97,8 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         &self.content.key
     }
 
-    fn key_as_json(&self) -> serde_json::Result<String> {
-        serde_json::to_string(&self.content.key)
+    fn key_as_json(&self) -> Result<String, quorate_codec::Error> {
+        Ok(String::from_utf8_lossy(&quorate_codec::json::encode(&self.content.key)?).into_owned())
     }
 
     fn value_as_json(&self) -> Result<Vec<u8>, quorate_codec::Error> {

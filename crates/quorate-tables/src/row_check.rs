@@ -110,7 +110,10 @@ impl PendingCheck {
             match self.advance_in(slot, &mut bytes_left) {
                 Ok(()) => {}
                 // The node replaces this state once it runs. The damage must not keep the other groups from starting.
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => self.has_met_damage = true,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    tracing::warn!(%error, slot, "the check of the rows leaves out a state; the next start repeats it");
+                    self.has_met_damage = true;
+                }
                 Err(error) => return Err(error),
             }
             if self.current.is_none() {

@@ -10,6 +10,7 @@ mod one_table;
 mod pages;
 mod real_nodes;
 mod released_data;
+mod replacements;
 mod row_check;
 #[allow(dead_code, reason = "the tests of `state.rs` use the rest")]
 mod stock;

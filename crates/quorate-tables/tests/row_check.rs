@@ -6,7 +6,7 @@ use std::sync::{Barrier, Once};
 use std::time::Duration;
 
 use quorate_node::fleet::{Fleet, Limits, Placement};
-use quorate_node::{AlarmKind, Builder, DiskStateMachine, Node};
+use quorate_node::{AlarmKind, Builder, DiskStateMachine, Node, StateMachine};
 use quorate_tables::{Abort, Index, Rejection, Table, TableMachine, Tables, Transaction, tables};
 use serde::{Deserialize, Serialize};
 use tempfile::tempdir;
@@ -24,7 +24,7 @@ struct Note {
 }
 
 macro_rules! program {
-    ($name:ident, $note:ty, $keys:expr) => {
+    ($name:ident, $note:ty, $keys:expr $(, $added:ident since $version:literal)?) => {
         mod $name {
             use super::*;
 
@@ -34,6 +34,7 @@ macro_rules! program {
                 for Notes;
                 pub(super) const NOTES: Table<u64, $note> = Table::new("notes");
                 const BY_KEY: Index<u64> = NOTES.index("by_key", |id, _| -> Vec<u64> { ($keys)(*id) });
+                $(const $added: Index<u64> = NOTES.index("added", |id, _| [*id]).since($version);)?
             }
 
             impl TableMachine for Notes {
@@ -41,6 +42,7 @@ macro_rules! program {
                 type Command = (u64, u64);
                 type Response = Result<(), Rejection>;
                 type Event = ();
+                $(const SCHEMA_VERSION: u32 = $version;)?
 
                 fn apply(
                     tx: &mut Transaction<Self>,
@@ -78,6 +80,8 @@ impl From<Note> for Unpinned {
 static COUNTED: AtomicU64 = AtomicU64::new(0);
 static SINGLE: Pause = Pause::new();
 static FLEET: Pause = Pause::new();
+static REFUSED: Pause = Pause::new();
+static CREATED: Pause = Pause::new();
 
 program!(first, Note, |id| vec![id]);
 program!(unpinned, Unpinned, |id| vec![id]);
@@ -89,6 +93,8 @@ program!(counting, Note, |id| {
 });
 program!(pausing, Note, |id| SINGLE.keys(id));
 program!(pausing_fleet, Note, |id| FLEET.keys(id));
+program!(beside_new_groups, Note, |id| CREATED.keys(id));
+program!(wrong_upgrade, Note, |id| REFUSED.keys(id).into_iter().filter(|id| *id != LAST).collect(), ADDED since 1);
 
 /// Holds a check at the last note, while a test looks at the cluster.
 struct Pause {
@@ -236,4 +242,65 @@ async fn the_replicas_of_a_fleet_store_entries_during_the_check() {
     let two = starting.await.unwrap().unwrap();
     let count = two.group(1).read(|tables| tables.view().all(pausing_fleet::NOTES).count()).await;
     assert_eq!(count.unwrap().unwrap(), LAST + 1);
+}
+
+fn again<S: StateMachine>(stopped: Fleet<S>, dir: &Path) -> Builder {
+    let id = stopped.node().status().id;
+    Node::builder(id, dir.join(id.to_string()), stopped.node().member().peer_addr.clone())
+        .request_timeout(LONG)
+}
+
+/// Only node 2 has the row that refuses the new program.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_on_the_last_node_of_a_fleet_begins_no_index() {
+    let dir = tempdir().unwrap();
+    let start_first =
+        |builder| Fleet::start_on_disk(builder, Limits::default(), Tables::<first::Notes>::open);
+    let upgrade =
+        |builder| Fleet::start_on_disk(builder, Limits::default(), Tables::<wrong_upgrade::Notes>::open);
+    let one = start_first(builder(1, dir.path()).bootstrap()).await.unwrap();
+    let two = start_first(builder(2, dir.path()).join(one.node().member().peer_addr.clone())).await.unwrap();
+    two.create(1, Placement::voters([1, 2])).await.unwrap().propose((1, 5)).await.unwrap().unwrap();
+    two.create(2, Placement::voters([2])).await.unwrap().propose((1, LAST)).await.unwrap().unwrap();
+    one.shutdown().await;
+    let one = upgrade(again(one, dir.path())).await.unwrap();
+    two.shutdown().await;
+    let two = again(two, dir.path());
+
+    let starting = tokio::spawn(upgrade(two.clone()));
+    REFUSED.meet().await;
+    // An announcement would not take longer than these commits of the catalog.
+    for group in 3..10 {
+        one.create(group, Placement::voters([1])).await.unwrap().propose((1, 1)).await.unwrap().unwrap();
+    }
+    one.group(1).propose((6, 6)).await.unwrap().unwrap();
+    REFUSED.meet().await;
+    assert!(starting.await.unwrap().is_err());
+
+    let two = start_first(two).await.unwrap();
+    two.group(1).propose((7, 7)).await.unwrap().unwrap();
+    assert_eq!(
+        two.group(1).read(|tables| tables.view().all(first::NOTES).count()).await.unwrap().unwrap(),
+        7
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_leads_no_new_group_during_the_check() {
+    let dir = tempdir().unwrap();
+    let start_first =
+        |builder| Fleet::start_on_disk(builder, Limits::default(), Tables::<first::Notes>::open);
+    let one = start_first(builder(1, dir.path()).bootstrap()).await.unwrap();
+    let two = start_first(builder(2, dir.path()).join(one.node().member().peer_addr.clone())).await.unwrap();
+    two.create(1, Placement::voters([2])).await.unwrap().propose((1, LAST)).await.unwrap().unwrap();
+    two.shutdown().await;
+
+    let open = Tables::<beside_new_groups::Notes>::open;
+    let starting = tokio::spawn(Fleet::start_on_disk(again(two, dir.path()), Limits::default(), open));
+    CREATED.meet().await;
+    let group = one.create(2, Placement::voters([1, 2]).preferring(2)).await.unwrap();
+    let written = group.propose((1, 1)).await;
+    CREATED.meet().await;
+    written.unwrap().unwrap();
+    starting.await.unwrap().unwrap();
 }

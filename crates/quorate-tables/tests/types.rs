@@ -194,3 +194,16 @@ fn digests_differ_exactly_if_the_decoded_rows_do() {
     assert_ne!(usual, digest(1, || noted("late")));
     assert_ne!(usual, digest(2, || noted("")));
 }
+
+#[test]
+fn a_key_that_json_would_change_is_dumped_as_it_is_stored() {
+    let stored = Stored::new([(None, 1_u8), (Some(None::<u8>), 2)]);
+    let mut lines = Vec::new();
+    let print = &mut |line: &str| {
+        lines.push(line.to_owned());
+        Ok(())
+    };
+    Tables::<OneTable<Option<Option<u8>>, u8>>::dump_tables(&mut &*stored.snapshot, print).unwrap();
+    assert_eq!(lines[0], r#"{"table":"rows","key":null,"value":1}"#);
+    assert!(lines[1].starts_with(r#"{"table":"rows","cbor":""#), "{lines:?}");
+}

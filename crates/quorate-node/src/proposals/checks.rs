@@ -18,6 +18,7 @@ use crate::state::application::command::{LogCommand, Mark};
 use crate::state::checks::command_types::CommandTypes;
 use crate::state::checks::divergences::MAIN;
 use crate::state::records::quorums::Quorums;
+use crate::state::records::replicated_metadata::ReplicatedMetadata;
 
 /// Rejects the commands that fail a check.
 pub(super) fn check_each(commands: &mut [Checked], check: impl Fn(&LogCommand) -> Result<(), ProposeError>) {
@@ -33,7 +34,7 @@ impl Proposals {
     pub(crate) fn check_of_peer(&self, command: &LogCommand) -> Result<(), ProposeError> {
         self.check_size(command)?;
         self.check_readers(command.version, [])?;
-        if command.metadata_edit().is_some() {
+        if command.changes_metadata() {
             return Ok(());
         }
         self.local.state().application.check(command).map_err(|cause| NotAccepted::Invalid { cause }.into())
@@ -69,7 +70,7 @@ impl Proposals {
         check_each(commands, |command| self.check_placement(command));
 
         if let Some(mark) = self.mark() {
-            for command in commands.iter_mut().flatten().filter(|command| command.metadata_edit().is_none()) {
+            for command in commands.iter_mut().flatten().filter(|command| !command.changes_metadata()) {
                 command.mark(mark);
             }
         }
@@ -135,7 +136,10 @@ impl Proposals {
     pub(crate) fn check_size(&self, command: &LogCommand) -> Result<(), ProposeError> {
         let size = command.limited_bytes();
         let max = self.command_bytes_max;
-        if size > max { Err(ProposeError::TooLarge { size, max }) } else { Ok(()) }
+        // A restore sets the replicated metadata in one entry, also if the application has a low limit for its own commands.
+        let is_allowed =
+            size <= max || size <= 2 * ReplicatedMetadata::FLEET_BYTES_MAX && command.changes_metadata();
+        if is_allowed { Ok(()) } else { Err(ProposeError::TooLarge { size, max }) }
     }
 
     /// Rejects the commands that a member may not read. Returns the time that is left.

@@ -211,6 +211,17 @@ async fn ask(client: &Client, group: Option<GroupId>, query: TableQuery) -> Resu
 }
 
 async fn dump(global: &Global, args: DumpArgs, dump_tables: DumpTables) -> Result<(), Failure> {
+    if let (Some(from), Some(to)) = (&args.from, &args.to)
+        && let (Ok(from), Ok(to)) = (std::fs::canonicalize(from), std::fs::canonicalize(to))
+        && from == to
+    {
+        return Err(Failure::new(
+            Exit::Usage,
+            "usage",
+            "the dump would overwrite its backup; give --to another file",
+        ));
+    }
+
     let file = args.to.map(|to| OutputFile::create(&to, PRIVATE)).transpose()?;
     let (backup, downloaded) = match args.from {
         Some(backup) => (backup, None),

@@ -30,6 +30,10 @@ impl GroupSet {
         format!("{TOKEN_PREFIX}{self}")
     }
 
+    pub(crate) fn contains(&self, group: GroupId) -> bool {
+        self.0.iter().any(|range| range.contains(&group))
+    }
+
     pub(crate) fn ids(self) -> impl Iterator<Item = GroupId> {
         self.0.into_iter().flatten()
     }
@@ -39,7 +43,7 @@ impl GroupSet {
 pub(crate) fn check_token(prefix: &str, route: &str, path: &str) -> Result<(), String> {
     let groups = GroupSet::of_token(prefix)?;
     match group_in_path(route, path) {
-        Some(group) if groups.0.iter().any(|range| range.contains(&group)) => Ok(()),
+        Some(group) if groups.contains(group) => Ok(()),
         _ => Err(format!(
             "this token covers only the routes of the groups {groups}: use one of these, or another token"
         )),

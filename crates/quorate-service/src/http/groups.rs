@@ -237,7 +237,9 @@ async fn release_timers(
 ) -> Answer<Vec<GroupId>> {
     let ids: GroupSet = ids.parse().map_err(ApiError::invalid)?;
     let fleet = limited(&fleet, &headers)?;
-    Ok(Json(fleet.release_timers(ids.ids()).await?))
+    // A range may have more ids than fit into memory.
+    let existing = fleet.fetch_groups().await?.into_iter().map(|(id, _)| id);
+    Ok(Json(fleet.release_timers(&existing.filter(|id| ids.contains(*id)).collect()).await?))
 }
 
 /// Takes the last piece of the backup of a single group, and creates groups from that backup.

@@ -223,10 +223,10 @@ pub enum StartError {
         /// The entry in the log.
         found: EntryId,
     },
-    /// The log or a snapshot cannot be read.
-    #[error("cannot open the node's log and snapshots: {cause}")]
+    /// The log, a snapshot or the state cannot be read.
+    #[error("cannot open the node's data: {cause}")]
     Storage {
-        /// What is wrong with the log or the snapshot.
+        /// What is wrong with it.
         cause: String,
     },
     /// The node cannot listen on its address.

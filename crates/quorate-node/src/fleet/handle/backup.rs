@@ -151,11 +151,8 @@ impl<S: StateMachine> Fleet<S> {
     /// # Errors
     ///
     /// If the catalog has no leader. Some of the groups may be released then, so call it again.
-    pub async fn release_timers(
-        &self,
-        ids: impl IntoIterator<Item = GroupId>,
-    ) -> Result<Vec<GroupId>, GroupError> {
-        GroupAdmin::new(&self.client).release_timers(ids.into_iter().collect()).await
+    pub async fn release_timers(&self, ids: &BTreeSet<GroupId>) -> Result<Vec<GroupId>, GroupError> {
+        GroupAdmin::new(&self.client).release_timers(ids.iter().copied().collect()).await
     }
 
     /// Replaces the groups that have lost a majority of their voters by new ones. Each continues from the surviving replica with the

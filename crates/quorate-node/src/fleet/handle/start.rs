@@ -270,7 +270,7 @@ fn spawn_driver(
 /// Checks a changed program against the rows of all groups, and then lets the replicas load their states.
 async fn finish_check(client: &TimedClient) -> Result<(), StartError> {
     let node = client.inner();
-    if node.local.state().application.schema_version().is_none() {
+    if !node.checks_rows_of_groups() {
         return Ok(());
     }
 
@@ -281,6 +281,7 @@ async fn finish_check(client: &TimedClient) -> Result<(), StartError> {
         };
         check_rows(&node.checks, node.local.lifecycle(), step).await?;
     }
+    node.start_announcing();
     // If the driver has ended, the caller's next request fails.
     drop(client.requests.send(DriverRequest::RowsChecked).await);
     Ok(())

@@ -566,14 +566,10 @@ impl<S: StateMachine> StateMachine for CatalogMachine<S> {
         });
     }
 
-    /// Moves and removals are how a full disk is emptied.
+    /// Moves and removals are how a full disk is emptied. A replacement adds no group, and its refusal would lose a group that is sealed
+    /// already.
     fn frees_space(change: &CatalogCommand) -> bool {
-        !matches!(
-            change,
-            CatalogCommand::Create { .. }
-                | CatalogCommand::CreateMany { .. }
-                | CatalogCommand::Replace { .. }
-        )
+        !matches!(change, CatalogCommand::Create { .. } | CatalogCommand::CreateMany { .. })
     }
 }
 

@@ -38,6 +38,9 @@ pub struct SavedGroup {
     /// The size of the group's time and idempotency keys, which precede its state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extras_bytes: Option<NonZeroUsize>,
+    /// Whether its timers were held when the backup was taken.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_timers: bool,
 }
 
 /// The snapshot of one replica, which no quorum has confirmed.
@@ -100,7 +103,11 @@ impl BackupWriter {
         let extras = header.saved_extras();
         let extras_bytes = NonZeroUsize::new(extras.len());
         let state = [StateBytes::Memory([extras, ahead].concat().into()), rest];
-        self.write_group(SavedGroup { id, generation, placement, index, term, extras_bytes }, &state).await
+        self.write_group(
+            SavedGroup { id, generation, placement, index, term, extras_bytes, holds_timers: false },
+            &state,
+        )
+        .await
     }
 
     pub(crate) async fn write_group(

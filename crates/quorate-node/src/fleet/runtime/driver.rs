@@ -262,7 +262,7 @@ impl FleetDriver {
             ready: ReplicaQueue::default(),
             unsynced: VecDeque::new(),
             loading: ReplicaSemaphore::new(setup.limits.workers.div_ceil(2)),
-            awaits_row_check: inner.local.state().application.schema_version().is_some(),
+            awaits_row_check: inner.checks_rows_of_groups(),
             building: semaphore(setup.limits.snapshots),
             builders: PermitQueue::new(),
             checkpoints: Default::default(),

@@ -67,7 +67,7 @@ impl ReplicatedMetadata {
 
 /// Replaces the middle of the replicated metadata. If each change held the whole content, the log would take 2 GB for 10,000 access tokens.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MetadataEdit {
+struct MetadataEdit {
     /// The revision that it replaces.
     replaced: u64,
     /// The bytes that stay at the beginning and at the end.
@@ -221,8 +221,12 @@ impl LogCommand {
         }
     }
 
-    /// `None` unless the command changes the replicated metadata.
-    pub(crate) fn metadata_edit(&self) -> Option<MetadataEdit> {
+    /// Whether the command is a change of the replicated metadata that each member can read.
+    pub(crate) fn changes_metadata(&self) -> bool {
+        self.metadata_edit().is_some()
+    }
+
+    fn metadata_edit(&self) -> Option<MetadataEdit> {
         match self.envelope {
             ENVELOPE_METADATA_EDIT => decode(&self.payload).ok(),
             ENVELOPE_METADATA => {

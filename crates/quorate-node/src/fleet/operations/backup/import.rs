@@ -231,7 +231,15 @@ impl SpooledParts {
         for (id, placement, size) in self.parts {
             let extras_bytes = extras.len().try_into().ok();
             // `restore_group` uses the generation and the term only if the origin is stale, which that of an import is not.
-            let group = SavedGroup { id, generation: 0, placement, index, term: None, extras_bytes };
+            let group = SavedGroup {
+                id,
+                generation: 0,
+                placement,
+                index,
+                term: None,
+                extras_bytes,
+                holds_timers: false,
+            };
             groups.push((group, all.split_range(size).map_err(failed)?.with_prefix(extras.clone())));
         }
         groups.sort_by_key(|(group, _)| group.id);

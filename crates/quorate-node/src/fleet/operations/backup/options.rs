@@ -40,7 +40,8 @@ impl RestoreOptions {
     }
 
     /// Overwrites those of the [chosen](Self::only) groups that exist. **Their present states are deleted**, once the saved ones have loaded.
-    /// Each of these groups needs its quorum.
+    /// Each of these groups needs its quorum, and keeps its placement. Its indexes go on rising, unless an interrupted call has to be
+    /// repeated.
     pub fn replace(self) -> Self {
         Self { replaces: true, ..self }
     }
@@ -77,6 +78,7 @@ impl RestoreOptions {
         }
         let id = self.new_id.unwrap_or(saved.id);
         let replaces = if self.replaces { generations.get(&id).copied() } else { None };
-        Some((SavedGroup { id, ..saved }, GroupRestore { replaces, holds_timers: self.holds_timers }))
+        let holds_timers = self.holds_timers || saved.holds_timers;
+        Some((SavedGroup { id, ..saved }, GroupRestore { replaces, holds_timers }))
     }
 }

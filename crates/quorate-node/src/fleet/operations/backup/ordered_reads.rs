@@ -186,8 +186,17 @@ impl<'a> OrderedReads<'a> {
         match state {
             Ok(Some(SavedState { index, extras_bytes, bytes })) => {
                 let extras_bytes = extras_bytes.try_into().ok();
-                let placement = self.client.plan_of(group, generation).unwrap_or(plan).placement.clone();
-                let saved = SavedGroup { id: group, generation, placement, index, term: None, extras_bytes };
+                let plan = self.client.plan_of(group, generation).unwrap_or(plan);
+                let placement = plan.placement.clone();
+                let saved = SavedGroup {
+                    id: group,
+                    generation,
+                    placement,
+                    index,
+                    term: None,
+                    extras_bytes,
+                    holds_timers: plan.holds_timers,
+                };
                 writer.write_group(saved, &[bytes]).await?;
                 self.saved.insert(group, (generation, index));
                 // Entry 0 is never a command.

@@ -267,59 +267,90 @@ impl Restorer {
         state: StateBytes,
         how: GroupRestore,
     ) -> Result<Restored, GroupError> {
-        let SavedGroup { id, index, .. } = saved;
+        let id = saved.id;
         // A group that was restored from this file before has used the indexes after the fixed gap.
-        let mut index = index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
+        let index = saved.index.saturating_add(self.client.setup.host.random() % GAP_RANDOM);
         self.client.read_catalog().await?;
         self.check_hold(how)?;
 
-        let mut old = self.existing_group(id);
+        let old = self.existing_group(id);
         // A recovery continues the group, so it must not release the timers.
-        let holds_timers =
-            how.holds_timers || origin.is_stale && old.as_ref().is_some_and(|old| old.plan.holds_timers);
-        let mut truncated = Vec::new();
-        if let Some(old) = &mut old
-            && how.replaces == Some(old.plan.generation)
-            && !self.is_stateless(id, &old.plan).await
-        {
-            // The clients of the old group have seen its indexes, as revisions and as positions in its feed.
-            index = index.max(self.last_index(id, &old.plan).await?);
-            old.is_live = true;
-            old.unasked.clear();
-        } else if let Some(ReplacedGroup { plan, .. }) = &old {
-            match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
-                RestoreVerdict::Keep => {
-                    if is_unfinished(plan) {
-                        let placement = adapt(id, &plan.placement, &self.candidates().await);
-                        self.groups.place(id, placement).await?;
-                    }
-                    let is_live = match source {
-                        Some(source) => !self.is_from_source(origin, source, &saved, plan).await?,
-                        None => false,
-                    };
-                    return Ok(Restored { existing: 1, live: is_live.into(), ..Restored::default() });
-                }
-                RestoreVerdict::Replace => {}
-                RestoreVerdict::Truncate => truncated.push(id),
-            }
-            // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
-            if self.client.setup.is_returning {
-                self.superseded.pass_barrier().await?;
-                self.superseded.end_keeping().await;
-            }
+        let was_held = origin.is_stale && old.as_ref().is_some_and(|old| old.plan.holds_timers);
+        let extras_bytes = saved.extras_bytes.map_or(0, usize::from);
+        let new = SeededGroup {
+            id,
+            placement: saved.placement.clone(),
+            state: SavedState { index, extras_bytes, bytes: state },
+            source,
+            holds_timers: how.holds_timers || was_held,
+        };
+
+        let Some(old) = old else { return self.create(origin, None, new).await };
+        let plan = &old.plan;
+        if how.replaces == Some(plan.generation) && !self.is_stateless(id, plan).await {
+            return self.replace(origin, old.plan, new).await;
         }
 
+        let truncated =
+            match self.verdict(origin, &saved, plan).await.map_err(|cause| GroupError::Invalid { cause })? {
+                RestoreVerdict::Keep => return self.keep(origin, source, &saved, plan).await,
+                RestoreVerdict::Replace => Vec::new(),
+                RestoreVerdict::Truncate => vec![id],
+            };
+        // This node may have been recovered a moment ago. It has examined its own replicas, and need not save them.
+        if self.client.setup.is_returning {
+            self.superseded.pass_barrier().await?;
+            self.superseded.end_keeping().await;
+        }
+        Ok(Restored { truncated, ..self.create(origin, Some(old), new).await? })
+    }
+
+    /// Leaves a group its state, and completes the move of an interrupted restore.
+    async fn keep(
+        &self,
+        origin: Origin,
+        source: Option<u64>,
+        saved: &SavedGroup,
+        plan: &GroupPlan,
+    ) -> Result<Restored, GroupError> {
+        if is_unfinished(plan) {
+            let placement = adapt(saved.id, &plan.placement, &self.candidates().await);
+            self.groups.place(saved.id, placement).await?;
+        }
+        let is_live = match source {
+            Some(source) => !self.is_from_source(origin, source, saved, plan).await?,
+            None => false,
+        };
+        Ok(Restored { existing: 1, live: is_live.into(), ..Restored::default() })
+    }
+
+    /// Overwrites a group that runs. It stays on its nodes: those of the backup may have failed since.
+    async fn replace(
+        &self,
+        origin: Origin,
+        plan: Arc<GroupPlan>,
+        mut new: SeededGroup,
+    ) -> Result<Restored, GroupError> {
+        // The clients of the old group have seen its indexes, as revisions and as positions in its feed.
+        new.state.index = new.state.index.max(self.last_index(new.id, &plan).await?);
+        new.placement = plan.placement.clone();
+        self.create(origin, Some(ReplacedGroup { plan, unasked: BTreeSet::new(), is_live: true }), new).await
+    }
+
+    /// Creates a group as close to its placement as the members of this cluster allow.
+    async fn create(
+        &self,
+        origin: Origin,
+        old: Option<ReplacedGroup>,
+        new: SeededGroup,
+    ) -> Result<Restored, GroupError> {
         // Only now, or a file that is refused would set the time.
         self.client.preparer.continue_time(origin.time_and_date).await?;
-        let placement = self.placement_for(&saved).await;
-        let shrunk = u64::from(placement.voters.len() < saved.placement.voters.len());
+        let placement = self.placement_for(new.id, &new.placement).await;
+        let shrunk = u64::from(placement.voters.len() < new.placement.voters.len());
 
-        let extras_bytes = saved.extras_bytes.map_or(0, usize::from);
-        let state = SavedState { index, extras_bytes, bytes: state };
-        self.groups
-            .create_in_place_of(old, SeededGroup { id, placement, state, source, holds_timers })
-            .await?;
-        Ok(Restored { created: 1, shrunk, truncated, ..Restored::default() })
+        self.groups.create_in_place_of(old, SeededGroup { placement, ..new }).await?;
+        Ok(Restored { created: 1, shrunk, ..Restored::default() })
     }
 
     /// The group that has this id now. A recovery cannot ask those of its nodes whose directory no member has.
@@ -359,14 +390,14 @@ impl Restorer {
         }
     }
 
-    /// Adapts the saved placement to the members of this cluster.
-    async fn placement_for(&self, saved: &SavedGroup) -> Placement {
+    /// Adapts a placement to the members of this cluster.
+    async fn placement_for(&self, group: GroupId, wanted: &Placement) -> Placement {
         let mut candidates = self.candidates().await;
-        if saved.placement.copies.is_some() {
+        if wanted.copies.is_some() {
             let drained = &self.client.catalog.lock().plans.balancing.drained;
-            candidates.avoid(drained, saved.placement.voters.len());
+            candidates.avoid(drained, wanted.voters.len());
         }
-        adapt(saved.id, &saved.placement, &candidates)
+        adapt(group, wanted, &candidates)
     }
 
     /// Whether a group was restored from the saved state. If not, it is a live group of the cluster that took the backup.

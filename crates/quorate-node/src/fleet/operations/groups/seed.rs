@@ -99,11 +99,18 @@ impl GroupAdmin {
         let load_time = load_began.elapsed();
 
         let now = client.preparer.prepare_seed(&seed.machine, budget.left()).await?;
-        if let Some(ReplacedGroup { plan, is_live: true, .. }) = &old {
-            self.seal(id, plan, &mut budget).await?;
-            budget = client.budget();
-        }
-        let label = self.add_to_catalog(id, placement, holds_timers, old.as_ref(), &mut budget).await?;
+        let label = match &old {
+            Some(old) if old.is_live => {
+                self.seal(id, &old.plan, &mut budget).await?;
+                let added =
+                    self.add_to_catalog(id, placement, holds_timers, Some(old), &mut client.budget()).await;
+                added.map_err(|error| GroupError::Failed {
+                    group: id,
+                    cause: format!("its present state is deleted, and the saved one is not in place yet ({error}); repeat the restore"),
+                })?
+            }
+            _ => self.add_to_catalog(id, placement, holds_timers, old.as_ref(), &mut budget).await?,
+        };
         let generation = label.replica_id.since;
 
         let store_began = Instant::now();

@@ -222,6 +222,7 @@ impl GroupReplica {
     fn health(&self, context: &DriverContext, stall_timeouts: u32) -> Fitness {
         // A verification has outvoted a state that does not serve, so its responses may be wrong.
         if context.is_stalled
+            || context.awaits_row_check
             || !context.serves(self.key())
             || self.job.stalls_for(&self.core, context.now, stall_timeouts)
         {

@@ -252,6 +252,13 @@ impl DiskState {
         &self,
         file: SnapshotWriter<D>,
     ) -> io::Result<SnapshotFile<C, D>> {
+        // The new store would pass in place of this one, with indexes that the unchecked program has computed.
+        if self.store.ask(|store| store.check_rows())?.is_some() {
+            return Err(io::Error::other(
+                "this node takes no snapshot until its new program has passed the check of the rows",
+            ));
+        }
+
         let received = DurableSnapshot::<C, D>::unnamed(file)?;
         let store = self.store.read(&mut received.read())?;
         // A lack of space here only fails the transfer. After the library has accepted the snapshot, it would stop the node.
