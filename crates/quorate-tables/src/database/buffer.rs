@@ -1,6 +1,6 @@
 //! The recent changes of all slots, and how they reach the files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{io, iter, mem};
@@ -44,6 +44,20 @@ pub(super) struct Changes {
 }
 
 /// The part of the database that is in memory.
+///
+/// # Invariants
+///
+/// They hold whenever the scheduler's lock is free. Debug builds check U1 to U3 for the slot of each commit, and all of them before and
+/// after each write.
+///
+/// | | rule |
+/// |---|---|
+/// | U1 | The number of a slot is below `next_number`. So a new slot never finds the rows of a destroyed one. |
+/// | U2 | The version of a slot is at most `commits`, and not 0 if the slot has changes. So a commit notices an outdated view. |
+/// | U3 | The data of a slot is at most as large as all its stored rows. |
+/// | U4 | Each buffer has the record of its own slot, and no two slots have the same number. |
+/// | U5 | [`Changes::bytes`] is the sum over the changes. |
+/// | U6 | No slot has changes in `writing` between two writes. The next write would replace them, or they would hide newer files. |
 pub(super) struct SlotBuffers {
     pub(super) slots: BTreeMap<Slot, SlotBuffer>,
     next_number: u64,
@@ -103,7 +117,7 @@ pub(super) struct Flush {
 pub(super) struct SlotFiles {
     pub(super) store: Box<dyn Store>,
     /// The directory in the files. Locked during writes.
-    durable: Mutex<Directory>,
+    pub(super) durable: Mutex<Directory>,
     /// Slots that have left the directory, but may still have views.
     destroyed: Mutex<Vec<SlotRecord>>,
     /// Whether the files are to be searched for damage.
@@ -154,6 +168,17 @@ impl SlotBuffer {
             layers: None,
         }
     }
+
+    fn check(&self, next_number: u64, commits: u64) {
+        let has_changes = !self.waiting.rows.is_empty() || !self.writing.rows.is_empty();
+        debug_assert!(self.record.number < next_number, "U1: no number is used again");
+        debug_assert!(self.version <= commits, "U2: a version is that of a commit");
+        debug_assert!(self.version > 0 || !has_changes, "U2: each commit changes the version");
+        debug_assert!(
+            self.record.sizes.data <= self.record.sizes.stored,
+            "U3: the data is a part of the rows"
+        );
+    }
 }
 
 impl SlotBuffers {
@@ -189,6 +214,7 @@ impl SlotBuffers {
         buffer.waiting.append(changes);
         buffer.record.sizes = sizes;
         buffer.gaps = gaps;
+        buffer.check(self.next_number, self.commits);
         Ok(Effect { replaced_bytes: bytes_of_both - buffer.waiting.bytes, freed_bytes })
     }
 }
@@ -319,6 +345,24 @@ impl Backend for SlotFiles {
         for buffer in memory.slots.values_mut() {
             let later = mem::replace(&mut buffer.waiting, mem::take(&mut buffer.writing));
             buffer.waiting.append(later);
+        }
+    }
+
+    fn waiting_bytes(memory: &SlotBuffers) -> Option<usize> {
+        Some(memory.slots.values().map(|buffer| buffer.waiting.bytes).sum())
+    }
+
+    fn check(memory: &SlotBuffers) {
+        let mut numbers = BTreeSet::new();
+        for (slot, buffer) in &memory.slots {
+            buffer.check(memory.next_number, memory.commits);
+            assert_eq!(buffer.record.slot, *slot, "U4: a buffer has the record of its slot");
+            assert!(numbers.insert(buffer.record.number), "U4: each slot has a number of its own");
+
+            let changes = buffer.waiting.rows.iter();
+            let sizes = changes.map(|(key, value)| stored_key_bytes(key) + CHANGE_BYTES + value_bytes(value));
+            assert_eq!(buffer.waiting.bytes, sizes.sum::<usize>(), "U5: each change is counted once");
+            assert!(buffer.writing.rows.is_empty(), "U6: a write forgets its changes, or puts them back");
         }
     }
 

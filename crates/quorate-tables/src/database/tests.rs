@@ -330,6 +330,29 @@ fn the_changes_in_memory_have_a_limit_on_a_full_disk() {
         view.set(Section::Data, b"", Some(Vec::new())).unwrap();
         assert_eq!(database.commit(view).unwrap_err().kind(), ErrorKind::StorageFull);
         assert_eq!(database.slots().unwrap(), [1]);
+        database.0.lock().waiting_bytes -= FULL_BYTES_MAX;
+    });
+}
+
+/// The node keeps spare space for the changes in memory, and refuses commands while it lacks that space.
+#[test]
+fn changes_that_become_obsolete_during_a_refused_write_are_no_longer_counted() {
+    real(|disk| {
+        let database = open_paused(disk);
+        disk.set_capacity(&database, 0);
+        write(&database, 1, 0..10, Some(10_000));
+        write(&database, 2, 0..10, Some(10_000));
+        thread::scope(|scope| {
+            // The write waits for this lock, after it has taken the changes.
+            let durable = database.0.backend.durable.lock();
+            scope.spawn(|| database.0.write_next());
+            wait_until(|| database.0.lock().waiting_bytes == 0);
+            write(&database, 1, 0..10, None);
+            database.destroy(2).unwrap();
+            drop(durable);
+        });
+        let state = database.0.lock();
+        assert!(state.is_full && state.bytes() < 2000, "{}", state.bytes());
     });
 }
 

@@ -65,6 +65,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Lets the changes wait again that found no space. Those of keys that are deleted in the meantime then need none.
     fn put_back(memory: &mut Self::Memory);
 
+    /// The size of the changes that wait, in bytes, if the backend counts them. Otherwise it is the sum of their batches.
+    fn waiting_bytes(_memory: &Self::Memory) -> Option<usize> {
+        None
+    }
+
+    /// Asserts the invariants of the memory. Debug builds call it before and after each write.
+    fn check(_memory: &Self::Memory) {}
+
     /// Lets readers go on with the newest files.
     fn move_readers(&self, memory: &mut Self::Memory);
 
@@ -100,6 +108,18 @@ pub struct Shared<B: Backend> {
 }
 
 /// The memory of a backend, and the progress of its changes.
+///
+/// # Invariants
+///
+/// They hold whenever the lock is free. Debug builds check Q1 to Q3 after each batch, and all of them before and after each write.
+///
+/// | | rule |
+/// |---|---|
+/// | Q1 | `merged <= written <= added`, and `wanted <= added`. Otherwise a sync would return early, or the writer would never rest. |
+/// | Q2 | Once all batches are written, no change is counted in memory. |
+/// | Q3 | While the disk is full, a batch is unwritten. So the writer tries again, and finds out when there is space. |
+/// | Q4 | `writing_bytes` is 0 between two writes, so only one write runs at a time. |
+/// | Q5 | `waiting_bytes` equals [`Backend::waiting_bytes`], if the backend counts them. |
 pub struct BufferState<M> {
     pub memory: M,
     /// Sizes of what is being written and of what came later, in bytes.
@@ -165,7 +185,9 @@ impl<B: Backend> Scheduler<B> {
     /// Calls `next` on a thread until it returns `false`.
     pub fn spawn(&mut self, name: &str, next: fn(&Shared<B>) -> bool) -> io::Result<()> {
         let shared = self.shared.clone();
-        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || while next(&shared) {})?;
+        // After a panic, such as that of a broken invariant, callers must get an error instead of waiting for this thread.
+        let run = move || while shared.without_panic(|| Ok(next(&shared))) == Some(true) {};
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(run)?;
         self.threads.push(thread);
         Ok(())
     }
@@ -241,6 +263,7 @@ impl<B: Backend> Shared<B> {
         if !self.has_threads {
             state.want_deletions();
         }
+        state.check();
         let is_due = state.is_due();
         drop(state);
         if is_due {
@@ -316,6 +339,7 @@ impl<B: Backend> Shared<B> {
         if state.failure.is_some() || !state.is_due() || state.added == state.written {
             return !state.is_over();
         }
+        Self::check_between_writes(&state);
         let BufferState { added, is_closed: is_last, .. } = *state;
         let changes = B::take(&mut state.memory);
         state.writing_bytes = mem::take(&mut state.waiting_bytes);
@@ -333,6 +357,7 @@ impl<B: Backend> Shared<B> {
             self.backend.move_readers(&mut state.memory);
             B::forget(&mut state.memory);
             state.written = added;
+            Self::check_between_writes(&state);
             drop(state);
             self.changed.notify_all();
             // This takes milliseconds, so not under the lock.
@@ -342,11 +367,29 @@ impl<B: Backend> Shared<B> {
 
         drop(changes);
         B::put_back(&mut state.memory);
-        state.waiting_bytes = state.waiting_bytes.saturating_add(bytes);
+        // The sum is too large if changes were replaced during the write, or their slot was destroyed. The node would keep spare space for
+        // them until a write succeeds.
+        let sum = state.waiting_bytes.saturating_add(bytes);
+        state.waiting_bytes = B::waiting_bytes(&state.memory).unwrap_or(sum);
         state.refused = state.refused.saturating_add(1);
+        Self::check_between_writes(&state);
         drop(state);
         self.changed.notify_all();
         !is_last && self.pause(WRITE_PAUSE, |_| false).failure.is_none()
+    }
+
+    /// Asserts all invariants in debug builds. That takes time in proportion to the changes in memory, as a write does.
+    fn check_between_writes(state: &BufferState<B::Memory>) {
+        // A scheduler that is dropped after a broken invariant writes once more, and a second panic would abort the process.
+        if !cfg!(debug_assertions) || thread::panicking() {
+            return;
+        }
+        state.check();
+        assert_eq!(state.writing_bytes, 0, "Q4: one write runs at a time");
+        if let Some(bytes) = B::waiting_bytes(&state.memory) {
+            assert_eq!(state.waiting_bytes, bytes, "Q5: the waiting changes are counted exactly");
+        }
+        B::check(&state.memory);
     }
 
     /// Waits for new files, and merges them with others. Returns `false` at the end.
@@ -425,6 +468,19 @@ impl<M> BufferState<M> {
         if self.freed_bytes >= FREED_MIN {
             self.wanted = self.added;
         }
+    }
+
+    fn check(&self) {
+        debug_assert!(self.merged <= self.written, "Q1: only written batches are merged");
+        debug_assert!(
+            self.written.max(self.wanted) <= self.added,
+            "Q1: only added batches are written or wanted"
+        );
+
+        let is_all_written = self.written == self.added;
+        let is_empty = self.bytes() == 0 && self.freed_bytes == 0;
+        debug_assert!(!is_all_written || is_empty, "Q2: written changes leave the memory");
+        debug_assert!(!is_all_written || !self.is_full, "Q3: a full disk leaves a batch unwritten");
     }
 }
 
