@@ -25,6 +25,8 @@ use rustix::io::Errno;
 pub use self::files::TreeFolder;
 pub(crate) use self::files::is_lack_of_space;
 use self::flat::Flat;
+#[cfg(test)]
+pub(crate) use self::merges::MergeCounts;
 use self::tree::Tree;
 
 /// Minimum size of deleted rows that is worth a write and a merge, in bytes.

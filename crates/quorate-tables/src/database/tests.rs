@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::engine::Direction;
+use crate::engine::{Direction, MergeCounts, is_lack_of_space};
 
 const KIB: u64 = 1024;
 
@@ -91,6 +91,14 @@ fn simulated(test: impl FnOnce(&Disk)) {
 fn both(test: fn(&Disk)) {
     simulated(test);
     real(test);
+}
+
+impl Database {
+    /// Writes the changes, and merges the files as on a small disk, where two new files are enough for a merge.
+    pub(crate) fn merge_early(&self) {
+        self.0.backend.store.folder().unwrap().set_capacity(100_000 * KIB);
+        settle(self);
+    }
 }
 
 /// Waits for the threads of a database.
@@ -211,6 +219,80 @@ fn drawn_operations_match_a_model() {
             );
         }
     });
+}
+
+/// Changes three slots of the real tree, which together fill several files. The test writes and merges itself, so that a seed repeats.
+fn run_drawn_merges(disk: &Disk, rng: &mut StdRng) {
+    let mut database = open_paused(disk);
+    let mut models = BTreeMap::<Slot, Model>::new();
+    let mut durable = models.clone();
+    let mut old = Vec::new();
+    for round in 0..60_u8 {
+        let slot = rng.random_range(0..3);
+        let model = models.entry(slot).or_default();
+        let mut view = database.view(slot);
+        view.set(Section::RaftMetadata, &[], Some(vec![round])).unwrap();
+        let is_put = model.len() < 100 || rng.random_bool(0.5);
+        let value = is_put.then(|| vec![round; rng.random_range(0..24_000)]);
+        let first = if model.is_empty() { 0 } else { rng.random() };
+        for name in (first..=u8::MAX).step_by(rng.random_range(1..5)) {
+            view.set(Section::Data, &[name], value.clone()).unwrap();
+            model.remove(&[name][..]);
+            model.extend(value.clone().map(|value| (vec![name], value)));
+        }
+        database.commit(view).unwrap();
+        if rng.random_bool(0.1) {
+            old.push((database.view(slot), model.clone()));
+        }
+        if rng.random_bool(0.1) {
+            database.destroy(slot).unwrap();
+            models.remove(&slot);
+        }
+
+        // Commits would wait for the writer beyond this size.
+        if rng.random_bool(0.8) || database.0.lock().bytes() > 4 * MIB {
+            disk.set_capacity(&database, 200_000 * KIB);
+            assert!(database.0.write_next());
+            durable.clone_from(&models);
+        }
+        // With little space, outdated rows leave file by file, and some merges fail halfway.
+        let free = [1500, 4000, 200_000][rng.random_range(0..3)] * KIB;
+        disk.set_capacity(&database, disk.used() + free);
+        if let Err(error) = merge_all_due(&database) {
+            assert!(is_lack_of_space(&error), "{error}");
+        }
+
+        old.iter().for_each(|(view, model)| compare(view, model, rng));
+        old.retain(|_| rng.random_bool(0.6));
+        // Without its threads, the database writes nothing when it is dropped. So this is a crash.
+        if rng.random_bool(0.15) {
+            old.clear();
+            drop(database);
+            database = open_paused(disk);
+            models.clone_from(&durable);
+        }
+
+        assert!(database.slots().unwrap().iter().eq(models.keys()), "round {round}");
+        for (slot, model) in &models {
+            let view = database.view(*slot);
+            assert!(content(&view).unwrap() == *model, "slot {slot} has wrong rows in round {round}");
+            compare(&view, model, rng);
+        }
+    }
+}
+
+/// With `SEED`, which `.ci/full tables` draws, it runs more seeds from that one on.
+#[test]
+fn drawn_merges_and_crashes_change_no_row() {
+    let first = std::env::var("SEED").map(|seed| seed.parse::<u64>().unwrap());
+    for seed in first.map_or(0..1, |first| first..first + 30) {
+        println!("SEED={seed}");
+        real(|disk| run_drawn_merges(disk, &mut StdRng::seed_from_u64(seed)));
+    }
+    let counts = MergeCounts::take();
+    println!("{counts:?}");
+    let MergeCounts { of_levels, of_all_files, swept_files, dropped_spans } = counts;
+    assert!(![of_levels, of_all_files, swept_files, dropped_spans].contains(&0), "{counts:?}");
 }
 
 #[test]

@@ -186,7 +186,10 @@ impl Merger<'_> {
         let available = self.files.tree.disk_space().max(self.files.folder.free()?);
         let overlapping = (least + available / OVERLAPPING_STEP_BYTES).min(most);
         self.close_gaps()?;
-        self.step(self.leveled(overlapping as u8), Keys::new())
+        let has_merged = self.step(self.leveled(overlapping as u8), Keys::new())?;
+        #[cfg(test)]
+        MergeCounts::add(|counts| counts.of_levels += usize::from(has_merged));
+        Ok(has_merged)
     }
 
     /// Moves levels down while the next one is empty, which costs nothing. In a debug build, the tree would panic instead.
@@ -238,6 +241,8 @@ impl Merger<'_> {
             self.files.tree.current_version().iter_tables().filter_map(span_around).collect();
         spans.sort_by(|one, other| one.start.cmp(&other.start));
         spans.dedup();
+        #[cfg(test)]
+        MergeCounts::add(|counts| counts.dropped_spans += spans.len());
         spans.into_iter().try_for_each(|span| self.run(Keys::new(), |_| self.files.tree.drop_range(span)))
     }
 
@@ -270,6 +275,8 @@ impl Merger<'_> {
         loop {
             let before = tree.disk_space();
             self.run(Keys::new(), |oldest| tree.major_compact(self.file_bytes(), oldest))?;
+            #[cfg(test)]
+            MergeCounts::add(|counts| counts.of_all_files += 1);
             self.remove_unused_large_values()?;
             if tree.disk_space() >= before || tree.stale_blob_bytes() < LARGE_VALUES_FILE_BYTES {
                 return Ok(());
@@ -368,6 +375,8 @@ impl Merger<'_> {
         self.files.add(&adding, [(key.to_vec(), value.map(|value| value.to_vec()))].into_iter())?;
         self.step(MoveDown(0, LAST - 1), Keys::new())?;
         self.step(self.leveled(0), outdated)?;
+        #[cfg(test)]
+        MergeCounts::add(|counts| counts.swept_files += 1);
         self.remove_unused_large_values()
     }
 
@@ -477,6 +486,29 @@ pub(super) fn fits(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Err(error) if is_lack_of_space(&error) => Ok(false),
         result => result.map(|()| true),
+    }
+}
+
+/// The merges of each kind that a thread has completed. Without these counts, a drawn test could pass because it reaches none.
+#[cfg(test)]
+#[derive(Debug, Default)]
+pub(crate) struct MergeCounts {
+    pub(crate) of_levels: usize,
+    pub(crate) of_all_files: usize,
+    pub(crate) swept_files: usize,
+    pub(crate) dropped_spans: usize,
+}
+
+#[cfg(test)]
+impl MergeCounts {
+    thread_local!(static OF_THREAD: std::cell::RefCell<MergeCounts> = Default::default());
+
+    pub(crate) fn take() -> Self {
+        Self::OF_THREAD.take()
+    }
+
+    fn add(count: impl FnOnce(&mut Self)) {
+        Self::OF_THREAD.with_borrow_mut(count);
     }
 }
 

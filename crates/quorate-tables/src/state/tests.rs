@@ -144,9 +144,26 @@ fn draw(random: &mut StdRng) -> Command {
     }
 }
 
-/// Draws commands and short steps for two members. A snapshot of the first member often replaces the second.
+/// The rows without what a rewrite adds to them.
+fn without_slugs(mut items: Items) -> Items {
+    items.values_mut().for_each(|item| item.slug = None);
+    items
+}
+
+/// The effect of a command that was accepted.
+fn apply_to_model(model: &mut Items, command: Command) {
+    match command {
+        Command::Put(items) => model.extend(items),
+        Command::Delete(id) => drop(model.remove(&id)),
+        Command::Take(ids) => ids.iter().for_each(|id| model.get_mut(id).unwrap().count -= 1),
+    }
+}
+
+/// Draws commands and short steps for two members. A snapshot of the first member often replaces the second. The first one keeps its
+/// tree, so its rows and the entries of its indexes pass through merges and restarts.
 fn run_drawn<M: Release>(random: &mut StdRng, mut first: Replica<M>, entries: u32) -> Replica<M> {
     let mut second = first.copy::<M>();
+    let mut model = without_slugs(first.items());
     for _ in 0..entries {
         // A node that lags marks its commands with an older version.
         let version = random.random_range(0..=M::SCHEMA_VERSION);
@@ -158,17 +175,22 @@ fn run_drawn<M: Release>(random: &mut StdRng, mut first: Replica<M>, entries: u3
             let command = draw(random);
             let before = (first.digest(), first.tables.view().in_force().unwrap().version);
             let response = first.run(Some(version), command.clone());
-            assert_eq!(second.run(Some(version), command), response);
+            assert_eq!(second.run(Some(version), command.clone()), response);
+            if response.is_ok() {
+                apply_to_model(&mut model, command);
+            }
             if response.is_err() && version <= before.1 {
                 assert_eq!(first.digest(), before.0, "{response:?} changes nothing");
             }
         }
 
+        assert_eq!(without_slugs(first.items()), model);
         assert_eq!(first.digest(), second.digest());
         assert_eq!(M::check(&first.tables.view()), M::check(&second.tables.view()));
         match random.random_range(0..24) {
             0 | 1 => second = first.copy(),
             2 => first = first.restart(),
+            3..6 => first.tables.database.merge_early(),
             _ => {}
         }
     }
@@ -197,6 +219,9 @@ fn indexes_follow_from_the_rows_after_drawn_entries() {
         }
         assert_eq!(v2::Stock::check(&replica.tables.view()), ["by_sku", "slugs", "sold_out"]);
         assert_eq!(replica.entries_of("by_tag"), 0);
+        // The tree numbers its files from 0, and only a merge deletes one.
+        replica.tables.database.merge_early();
+        assert!(!replica.folder.path().join("tables/0").exists(), "no files were merged");
     }
 }
 
