@@ -184,8 +184,11 @@ fn the_list_has_exactly_the_bugs_of_the_edits() {
         "service",
         "fleet",
         "clocks",
+        "tables",
+        "tables-fleet",
         "core-tests",
         "log-tests",
+        "tables-tests",
     ];
     let mut seen = BTreeSet::new();
     for mutant in mutants::all() {

@@ -470,6 +470,10 @@ pub(crate) enum Workload {
     Fleet,
     /// Locks that are always held, under wrong clocks
     Clocks,
+    /// An application on `quorate-tables`, through upgrades that change its indexes
+    Tables,
+    /// The same with two groups
+    TablesFleet,
 }
 
 /// A verb with its arguments. Missing ones are 0.
@@ -508,6 +512,11 @@ enum Kind {
 impl Workload {
     pub(crate) fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self).map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
+    /// Whether it draws its acts while it runs. Such a workload has no verbs, and runs only on simulated machines.
+    pub(crate) fn draws_while_running(self) -> bool {
+        matches!(self, Self::Clocks | Self::Tables | Self::TablesFleet)
     }
 
     pub(crate) fn verbs(self) -> impl Iterator<Item = Verb> {

@@ -10,6 +10,7 @@ mod progress;
 mod promise;
 mod server;
 mod simulation;
+mod tables;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -124,6 +125,8 @@ fn main() -> ExitCode {
             }
             Workload::Fleet => fleet::simulate(run, tally),
             Workload::Clocks => clocks::simulate(run, tally),
+            Workload::Tables => tables::simulate_one_group(run, tally),
+            Workload::TablesFleet => tables::simulate_fleet(run, tally),
             _ => server::simulate(workload, run, tally),
         });
     }
@@ -136,7 +139,7 @@ fn main() -> ExitCode {
     });
     let flags = switches.map(|(_, flag)| flag.to_owned()).chain(paths).collect();
     let backend = match (processes, workload) {
-        (true, Workload::Fleet | Workload::Clocks) => {
+        (true, _) if workload == Workload::Fleet || workload.draws_while_running() => {
             Err("this workload has no real processes; `service-fleet` has".to_owned())
         }
         (true, _) => Programs::prepare(workload, binary, older).map(Backend::Processes),
@@ -186,14 +189,16 @@ impl Checker for Cluster {
     fn draw(&self, seed: u64) -> String {
         match self.workload {
             Workload::Fleet => fleet::draw(seed, self.draws_large_fleets).to_string(),
-            Workload::Clocks => String::new(),
+            workload if workload.draws_while_running() => String::new(),
             _ => server::draw(self.workload, seed).to_string(),
         }
     }
 
     fn check_acts(&self, acts: &str) -> Result<(), String> {
         match self.workload {
-            Workload::Clocks => Err("this workload draws its acts while it runs, and takes none".to_owned()),
+            workload if workload.draws_while_running() => {
+                Err("this workload draws its acts while it runs, and takes none".to_owned())
+            }
             workload => workload.parse(acts).map(drop),
         }
     }
@@ -226,7 +231,7 @@ impl Checker for Cluster {
             Workload::Service => include_str!("../cases/service.txt"),
             Workload::Fleet => include_str!("../cases/fleet.txt"),
             Workload::ServiceFleet => include_str!("../cases/service-fleet.txt"),
-            Workload::Clocks => "",
+            Workload::Clocks | Workload::Tables | Workload::TablesFleet => "",
         }
     }
 
@@ -237,6 +242,7 @@ impl Checker for Cluster {
             Workload::Server | Workload::Service | Workload::ServiceFleet => server::SHORT_FLOOR,
             Workload::Fleet => fleet::FLOOR,
             Workload::Clocks => &[("locks taken", 100)],
+            Workload::Tables | Workload::TablesFleet => tables::FLOOR,
         }
     }
 
@@ -261,7 +267,7 @@ impl Checker for Cluster {
             Workload::Server => {
                 format!("acts with an effect:\n{lines}{events}{zero}{}", server::pairs_met(tally))
             }
-            Workload::Clocks => events.to_string(),
+            workload if workload.draws_while_running() => events.to_string(),
             _ => format!("acts:\n{lines}{events}{zero}"),
         }
     }

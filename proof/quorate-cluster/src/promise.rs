@@ -14,6 +14,9 @@ pub(crate) enum Promise {
     /// Fleet on disk: `verify-busy` does not confirm all replicas within 2 s.
     ///
     /// With replicas that differ: a right replica raises the alarm `diverged`, or `replay` finds a difference with the right program.
+    ///
+    /// Tables: replicas respond differently to a command, or raise the alarm `diverged`. Or at the end, they differ from each other
+    /// or from their snapshot, or a verification does not confirm all of them.
     Agree,
     /// Fleet: automatic moves drop a copy, exceed their limit without a fault, begin during a pause or after a short absence, wait more
     /// than 65 s for one that hangs, replace a drained copy before a lost one in `away 2 drained=3`, or do not end; or at their end, one
@@ -82,6 +85,9 @@ pub(crate) enum Promise {
     /// Fleet: 45 s after `absence_max`, a failed node still has a replica or votes in the catalog, a group or the catalog has fewer voters
     /// than it could, a replica lacks a command, or a member is removed.
     Heals,
+    /// Tables: an index that is ready differs from the one that follows from the rows, a unique one is ready although two rows have the same
+    /// key, or one that is not ready can be read.
+    Indexes,
     /// Servers and services: a simulated node receives a malformed message from a member.
     ///
     /// Fleet on disk:
@@ -109,6 +115,9 @@ pub(crate) enum Promise {
     ///
     /// Fleet: a read by a quorum or a lease lacks a command that any replica had applied when the read began.
     Linearizable,
+    /// Tables: 300 s after the last fault, and although the duplicates are removed, a replica has not filled a new index, finished a
+    /// rewrite, or removed an old index.
+    Migrates,
     /// Fleet: a move does not end although its new nodes are healthy and no partial partition separates its nodes from a leader, the
     /// preferred voter does not lead after the leader's back-off, or the removal of a node is refused although spare nodes exist.
     Moves,
@@ -118,7 +127,11 @@ pub(crate) enum Promise {
     /// Servers and services: a value of a concurrent client has two revisions.
     ///
     /// Fleet: a command is applied at two places, also in two groups of one id; or its response is not that of its place.
+    ///
+    /// Tables: the same as for a fleet.
     Once,
+    /// Tables: a page lacks an entry after its cursor or has another one, or has a cursor although no entry follows, or the reverse.
+    Pages,
     /// Servers and services on a half-broken network: a write of `cut-client` fails, or more than two take longer than T.
     ///
     /// Servers and services: a request or a watch of `failover` takes more than 150 ms after a crash, 550 ms after a freeze (the election
@@ -151,12 +164,17 @@ pub(crate) enum Promise {
     ///
     /// Fleet: idle groups are unhealthy, or send heartbeats of their own; or nodes exchange more than their coalesced heartbeats.
     Rests,
+    /// Tables: a replica has other rows than the accepted commands give, a response is wrong for the rows before it, or a row lacks its new
+    /// form after a rewrite.
+    Rows,
     /// Servers and services: a command crashes, a node does not stop in time, or a healthy node ends or panics, also on a full disk; only a
     /// start that creates a state, begins a repair or has no cluster may ask for space, and only a state on disk may fail without file
     /// descriptors.
     ///
     /// Fleet: a node ends, does not start or panics, or a call does not end or fails without a cause. A node may refuse its first command
     /// of a variant because of a member with another release.
+    ///
+    /// Tables: a node or a replica stops, does not start or panics.
     Runs,
     /// Servers and services: a node ends without an error message.
     SaysWhy,
@@ -195,6 +213,8 @@ pub(crate) enum Promise {
     /// Servers and services: a watch lacks a change, reports it twice or out of order, or reports a part of a revision as all of it.
     ///
     /// Fleet: the events of a subscription have a gap.
+    ///
+    /// Tables: a subscriber does not get each event of the accepted commands once and in order, or misses one within the retention.
     Watches,
     /// Servers and services: `backup`, `restore` or `recover` fails, or a repeated `recover`.
     ///

@@ -119,7 +119,8 @@ impl<S: StateMachine, K: ClusterKind> TestCluster<S, K> {
     }
 
     /// Fails if a replica has stopped, or a node that was neither shut down nor removed.
-    pub(super) fn check_none_stopped(&self) -> Result<(), TestFailure> {
+    #[doc(hidden)]
+    pub fn check_none_stopped(&self) -> Result<(), TestFailure> {
         for (id, member) in &self.machines.members {
             self.check_replicas_run(*id)?;
             match member.running.as_ref().and_then(|running| running.node.stop_reason()) {
