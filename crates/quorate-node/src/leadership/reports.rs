@@ -68,6 +68,11 @@ pub(crate) struct Knowledge {
     neighbours: BTreeMap<NodeId, Neighbour>,
     /// The responses to the last probes, where those have passed.
     probes: BTreeMap<NodeId, ProbeReply>,
+    /// For each report that was dropped at the end of an inquiry, when it was made.
+    ///
+    /// Another node may still pass on an older report, in which the inquirer inquires. If this node learned that again, it would begin new
+    /// exchanges and probes, and pass the report back to nodes that have just dropped theirs, once in each round trip.
+    dropped: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -130,6 +135,9 @@ impl Knowledge {
 
     fn learn(&mut self, sent: SentReport) {
         let Some(made) = Instant::now().checked_sub(sent.age) else { return };
+        if self.dropped.get(&sent.id).is_some_and(|dropped| *dropped > made) {
+            return;
+        }
         let known = self.reports.get(&sent.id);
         if known.map_or(self.reports.len() >= REPORTERS_MAX, |known| known.made > made) {
             return;
@@ -139,6 +147,13 @@ impl Knowledge {
         let unchanged = known.filter(|known| known.report.fitness.capability() == capability);
         let since = unchanged.map_or(made, |known| known.since);
         self.reports.insert(sent.id, ReceivedReport { report: sent.report, log: sent.log, since, made });
+    }
+
+    /// Nothing renews the reports after an inquiry, and the probes end too. A leader would compare old fitness with links that it cannot
+    /// prove.
+    fn end_inquiry(&mut self) {
+        let ended = self.reports.extract_if(.., |_, received| !received.report.inquires);
+        self.dropped.extend(ended.map(|(id, received)| (id, received.made)));
     }
 
     fn meet(&mut self, id: NodeId, member: Member, sends_reports: bool) {
@@ -166,6 +181,7 @@ impl Reports {
         let lifetime = self.local.timeouts().election_max.saturating_mul(LIFETIME_TIMEOUTS);
         let mut knowledge = self.knowledge.lock();
         knowledge.reports.retain(|_, received| received.made.elapsed() < lifetime);
+        knowledge.dropped.retain(|_, made| made.elapsed() < lifetime);
         knowledge.neighbours.retain(|_, neighbour| neighbour.heard.elapsed() < lifetime);
         knowledge.clone()
     }
@@ -196,8 +212,7 @@ impl Reports {
         }
 
         if partners.is_empty() {
-            // Nothing renews these reports, and the probes end too. A leader would compare old fitness with links that it cannot prove.
-            self.knowledge.lock().reports.retain(|_, received| received.report.inquires);
+            self.knowledge.lock().end_inquiry();
         }
 
         replace_if_changed(&self.own, report);
@@ -312,4 +327,28 @@ fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
         *known = value;
         is_changed
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_inquiry_that_has_ended_does_not_return_through_another_node() {
+        let report = |inquires, age_ms| SentReport {
+            id: 2,
+            age: Duration::from_millis(age_ms),
+            log: None,
+            report: Report { inquires, ..Report::default() },
+        };
+        let mut knowledge = Knowledge::default();
+        knowledge.learn(report(true, 9));
+        knowledge.learn(report(false, 5));
+        knowledge.end_inquiry();
+
+        knowledge.learn(report(true, 9));
+        assert!(knowledge.reports.is_empty());
+        knowledge.learn(report(true, 1));
+        assert!(knowledge.reports[&2].report.inquires, "a new inquiry counts");
+    }
 }
