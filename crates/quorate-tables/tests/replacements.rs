@@ -79,6 +79,38 @@ fn a_replaced_group_keeps_its_placement() {
 }
 
 #[test]
+fn a_group_with_a_dead_or_full_node_is_not_replaced() {
+    for fault in [TestCluster::kill, TestCluster::fill_disk] {
+        let mut cluster = with_backup(1, Placement::voters([1, 2, 3]));
+        fault(&mut cluster, 3);
+        cluster.pass(Duration::from_secs(120));
+        cluster.run(1, async |fleet| {
+            let error = fleet.restore_with("/saved", replacing()).await.unwrap_err().to_string();
+            assert!(error.contains("is unchanged") && error.contains("node 3"), "{error}");
+            let orders = fleet.group(GROUP).read(|tables| tables.view().all(ORDERS).count()).await;
+            assert_eq!(orders.unwrap().unwrap(), 2);
+        });
+    }
+}
+
+#[test]
+fn the_file_of_a_recovery_keeps_the_timers_held() {
+    let mut cluster = with_backup(1, Placement::voters([1, 3]));
+    cluster.run(1, async |fleet| fleet.restore_with("/saved", replacing().hold_timers()).await.unwrap());
+    cluster.kill(3);
+    cluster.pass(Duration::from_secs(30));
+    cluster.run(1, async |fleet| {
+        fleet.node().force_remove(3).await.unwrap();
+        assert_eq!(fleet.recover("/recovered").await.unwrap().created, 1);
+        assert!(fleet.list_groups(GROUP.., 1)[0].holds_timers);
+
+        fleet.remove(GROUP).await.unwrap();
+        fleet.restore("/recovered").await.unwrap();
+        assert!(fleet.list_groups(GROUP.., 1)[0].holds_timers);
+    });
+}
+
+#[test]
 fn an_interrupted_replacement_can_be_repeated() {
     for delay_ms in [0, 4, 8, 13, 20, 25, 40] {
         let mut cluster = with_backup(delay_ms, Placement::voters([1, 2, 3]));

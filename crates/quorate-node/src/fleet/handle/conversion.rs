@@ -84,5 +84,6 @@ async fn saved_replica(
     // After a crash, the catalog of this node may not have reached the group yet.
     let placement =
         catalog.plan(group).map_or(Placement::voters([replica_id.node]), |plan| plan.placement.clone());
-    Ok(SavedReplica { group, generation, placement, snapshot })
+    let holds_timers = catalog.plan(group).is_some_and(|plan| plan.holds_timers);
+    Ok(SavedReplica { group, generation, placement, holds_timers, snapshot })
 }

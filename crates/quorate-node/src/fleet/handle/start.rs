@@ -21,7 +21,7 @@ use crate::api::member::Uid;
 use crate::fleet::client::FleetClient;
 use crate::fleet::client::timed::TimedClient;
 use crate::fleet::model::catalog::Catalog;
-use crate::fleet::model::catalog::placements::{CatalogPlacements, Starting};
+use crate::fleet::model::catalog::placements::CatalogPlacements;
 use crate::fleet::model::types::Limits;
 use crate::fleet::operations::balance::task::Balancer;
 use crate::fleet::operations::migrations::MigrationTask;
@@ -123,7 +123,7 @@ pub(super) fn start_groups(
                 return Err(error);
             }
         };
-        spawn_background_work(&client, started, dir);
+        spawn_background_work(&client, dir);
 
         if let Err(error) = finish_check(&client).await {
             node.abort().await;
@@ -131,6 +131,8 @@ pub(super) fn start_groups(
             let _ = client.down.clone().wait_for(|down| *down).await;
             return Err(error);
         }
+        // Only now, because it may announce this node to the leader.
+        Readiness::spawn(&client, started);
         until_loaded(&client.setup, loads).await;
         if let Some(within) = node.inner().joining.deferred_promotion() {
             node.inner().vote_when_ready(within).await;
@@ -140,14 +142,13 @@ pub(super) fn start_groups(
 }
 
 /// All of this work ends with the node, and none of it keeps the node running.
-fn spawn_background_work(client: &TimedClient, starting: watch::Sender<Starting>, dir: PathBuf) {
+fn spawn_background_work(client: &TimedClient, dir: PathBuf) {
     QueryServer::spawn(client);
     GroupVerifier::register(client);
     TimerTask::spawn(client);
     MigrationTask::spawn(client);
     HealthAlarm::spawn(client);
     watch_limits(client);
-    Readiness::spawn(client, starting);
     Repair::spawn(client);
     Balancer::spawn(client);
     SupersededTask::spawn(client, dir);

@@ -48,6 +48,7 @@ pub(crate) struct SavedReplica {
     pub(crate) group: GroupId,
     pub(crate) generation: u64,
     pub(crate) placement: Placement,
+    pub(crate) holds_timers: bool,
     pub(crate) snapshot: StateBytes,
 }
 
@@ -74,26 +75,22 @@ impl BackupWriter {
         let mut replicas = pin!(replicas);
         let mut end = BackupTrailer::default();
         while let Some(replica) = replicas.next().await {
-            let SavedReplica { group, generation, placement, snapshot } = match replica {
+            let replica = match replica {
                 Ok(replica) => replica,
                 Err(cause) => {
                     self.write(&BackupRecord::Failed(cause.clone()), Bytes::new()).await?;
                     return Err(cause);
                 }
             };
-            self.write_rebuilt((group, generation), placement, snapshot).await?;
+            self.write_rebuilt(replica).await?;
             end.groups += 1;
         }
         self.write(&BackupRecord::End(end), Bytes::new()).await
     }
 
     /// Writes one generation of a group from the snapshot of a [rebuilt](super::recovery::rebuild) replica.
-    pub(crate) async fn write_rebuilt(
-        &mut self,
-        (id, generation): (GroupId, u64),
-        placement: Placement,
-        snapshot: StateBytes,
-    ) -> Result<(), String> {
+    pub(crate) async fn write_rebuilt(&mut self, replica: SavedReplica) -> Result<(), String> {
+        let SavedReplica { group: id, generation, placement, holds_timers, snapshot } = replica;
         let read = snapshot
             .unblocked(|mut rest| Ok((ReplicaHeader::read(&mut rest)?.map_err(StateError::into_io)?, rest)));
         let ((header @ ReplicaHeader { applied, .. }, ahead), rest) =
@@ -104,7 +101,7 @@ impl BackupWriter {
         let extras_bytes = NonZeroUsize::new(extras.len());
         let state = [StateBytes::Memory([extras, ahead].concat().into()), rest];
         self.write_group(
-            SavedGroup { id, generation, placement, index, term, extras_bytes, holds_timers: false },
+            SavedGroup { id, generation, placement, index, term, extras_bytes, holds_timers },
             &state,
         )
         .await

@@ -174,5 +174,11 @@ async fn present_state(client: &TimedClient, group: GroupId, key: Key) -> Result
     let spool = client.setup.spool();
     let snapshot = client.setup.host.blocking(move || state.freeze()?.spooled(spool)).await;
     let snapshot = snapshot.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    Ok(SavedReplica { group, generation: plan.generation, placement: plan.placement.clone(), snapshot })
+    Ok(SavedReplica {
+        group,
+        generation: plan.generation,
+        placement: plan.placement.clone(),
+        holds_timers: plan.holds_timers,
+        snapshot,
+    })
 }

@@ -40,8 +40,9 @@ impl RestoreOptions {
     }
 
     /// Overwrites those of the [chosen](Self::only) groups that exist. **Their present states are deleted**, once the saved ones have loaded.
-    /// Each of these groups needs its quorum, and keeps its placement. Its indexes go on rising, unless an interrupted call has to be
-    /// repeated.
+    /// Each of these groups must be healthy on all its nodes. It keeps its placement, and its indexes go on rising.
+    ///
+    /// After an interruption, the group may be missing. The repetition of the call is then an ordinary restore, with the placement in the file.
     pub fn replace(self) -> Self {
         Self { replaces: true, ..self }
     }

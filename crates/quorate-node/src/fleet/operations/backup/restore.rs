@@ -21,11 +21,11 @@ use crate::fleet::model::catalog::shares::choose_target;
 use crate::fleet::model::catalog::{CatalogMachine, GroupPlan};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::extras::{GroupExtras, SavedState};
-use crate::fleet::model::types::{GroupId, Limits, Placement};
-use crate::fleet::model::wire::{CallOutcome, LeaderCall};
+use crate::fleet::model::types::{GroupId, HealthProblem, Limits, Placement};
 use crate::fleet::operations::backup_writer::{SavedGroup, blocking, store};
 use crate::fleet::operations::groups::GroupAdmin;
 use crate::fleet::operations::groups::seed::{ReplacedGroup, SeededGroup};
+use crate::fleet::operations::observe::survey::Surveys;
 use crate::fleet::operations::queries::Queries;
 use crate::fleet::operations::recovery::superseded::SupersededReplicas;
 use crate::fleet::operations::recovery::survivors::{Recovery, RestoreVerdict, is_unfinished};
@@ -273,19 +273,16 @@ impl Restorer {
         self.client.read_catalog().await?;
         self.check_hold(how)?;
 
-        let old = self.existing_group(id);
-        // A recovery continues the group, so it must not release the timers.
-        let was_held = origin.is_stale && old.as_ref().is_some_and(|old| old.plan.holds_timers);
         let extras_bytes = saved.extras_bytes.map_or(0, usize::from);
         let new = SeededGroup {
             id,
             placement: saved.placement.clone(),
             state: SavedState { index, extras_bytes, bytes: state },
             source,
-            holds_timers: how.holds_timers || was_held,
+            holds_timers: how.holds_timers,
         };
 
-        let Some(old) = old else { return self.create(origin, None, new).await };
+        let Some(old) = self.existing_group(id) else { return self.create(origin, None, new).await };
         let plan = &old.plan;
         if how.replaces == Some(plan.generation) && !self.is_stateless(id, plan).await {
             return self.replace(origin, old.plan, new).await;
@@ -332,7 +329,7 @@ impl Restorer {
         mut new: SeededGroup,
     ) -> Result<Restored, GroupError> {
         // The clients of the old group have seen its indexes, as revisions and as positions in its feed.
-        new.state.index = new.state.index.max(self.last_index(new.id, &plan).await?);
+        new.state.index = new.state.index.max(self.last_index_if_healthy(new.id).await?);
         new.placement = plan.placement.clone();
         self.create(origin, Some(ReplacedGroup { plan, unasked: BTreeSet::new(), is_live: true }), new).await
     }
@@ -375,19 +372,26 @@ impl Restorer {
         is_unfinished(plan) && self.recovery.has_no_state(group, plan).await == Ok(true)
     }
 
-    /// The commit index of a group that is to be replaced. 0 if the group is sealed already.
-    async fn last_index(&self, group: GroupId, plan: &Arc<GroupPlan>) -> Result<u64, GroupError> {
-        let call = LeaderCall::ReadIndex { by_lease: false };
-        match self.client.call(group, plan.clone(), &call, &mut self.client.budget()).await {
-            Ok(CallOutcome::Index(index)) => Ok(index),
-            Ok(_) => Ok(0),
-            Err(error) => Err(GroupError::Invalid {
-                cause: format!(
-                    "the group to replace does not respond ({error}); try again. If it has lost its quorum, first use `group remove \
-                     --abandon`"
-                ),
-            }),
+    /// The last log index of a group that is to be replaced. Fails unless each replica runs and has space: the new group begins with one
+    /// voter, and gets its others only together.
+    async fn last_index_if_healthy(&self, group: GroupId) -> Result<u64, GroupError> {
+        let refusal = |node: NodeId, cause: String| GroupError::Invalid {
+            cause: format!(
+                "the group to replace is not healthy on node {node} ({cause}), and is unchanged. Repair that, or move the group to other \
+                 nodes. If it cannot be saved, use `group remove --abandon`, and restore it then"
+            ),
+        };
+
+        let mut last_index = 0;
+        for (node, replica) in Surveys::new(&self.client).survey_group(group).await?.replicas {
+            let status = replica.map_err(|cause| refusal(node, cause))?;
+            match status.illness {
+                None | Some(HealthProblem::OverQuota | HealthProblem::TimersOverdue) => {}
+                Some(problem) => return Err(refusal(node, problem.to_string())),
+            }
+            last_index = last_index.max(status.last_index.unwrap_or(0));
         }
+        Ok(last_index)
     }
 
     /// Adapts a placement to the members of this cluster.

@@ -34,7 +34,9 @@ use crate::fleet::model::catalog::CatalogCommand;
 use crate::fleet::model::entry::{Key, Label, LogId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, Placement};
-use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup, blocking, file_header, store};
+use crate::fleet::operations::backup_writer::{
+    BackupWriter, SavedGroup, SavedReplica, blocking, file_header, store,
+};
 use crate::fleet::operations::queries::SilentNodes;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::runtime::driver::superseded::Superseded;
@@ -342,7 +344,10 @@ impl SupersededReplicas {
             log.members.voters.last().into_iter().flatten().map(|replica_id| replica_id.node).collect();
         let placement =
             Placement::voters(if voters.is_empty() { [self.client.setup.node].into() } else { voters });
-        writer.write_rebuilt((group, *generation), placement, snapshot).await?;
+        let holds_timers = self.client.catalog.plan(group).is_some_and(|plan| plan.holds_timers);
+        writer
+            .write_rebuilt(SavedReplica { group, generation: *generation, placement, holds_timers, snapshot })
+            .await?;
         end.groups = end.groups.saturating_add(1);
         end.truncated.extend((!rebuilt.is_whole).then_some(group));
         Ok(rebuilt.last)

@@ -25,7 +25,7 @@ use crate::fleet::model::entry::{LogId, ReplicaId};
 use crate::fleet::model::error::GroupError;
 use crate::fleet::model::types::{GroupId, GroupStatus, HealthProblem};
 use crate::fleet::model::wire::{CallOutcome, LeaderCall};
-use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup};
+use crate::fleet::operations::backup_writer::{BackupWriter, SavedGroup, SavedReplica};
 use crate::fleet::operations::queries::table::{self, FleetQuery, Query, StateQuery};
 use crate::fleet::operations::queries::{Queries, QueryError, STATES_MAX, SilentNodes};
 use crate::fleet::runtime::driver::DriverRequest;
@@ -119,7 +119,14 @@ impl Recovery {
                 SalvagedState::Stateless => end.stateless.push(id),
                 SalvagedState::State(Rebuilt { is_sealed: true, .. }, _) => end.sealed.push(id),
                 SalvagedState::State(Rebuilt { is_whole, .. }, snapshot) => {
-                    writer.write_rebuilt((id, plan.generation), plan.placement.clone(), snapshot).await?;
+                    let replica = SavedReplica {
+                        group: id,
+                        generation: plan.generation,
+                        placement: plan.placement.clone(),
+                        holds_timers: plan.holds_timers,
+                        snapshot,
+                    };
+                    writer.write_rebuilt(replica).await?;
                     end.groups = end.groups.saturating_add(1);
                     end.truncated.extend((!is_whole).then_some(id));
                 }
