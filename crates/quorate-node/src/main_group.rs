@@ -407,7 +407,7 @@ impl MainGroup {
         self.spawn(|group| async move { group.verifier.keep_comparing().await });
     }
 
-    /// Whether this is the catalog of a fleet on tables, which [checks](crate::state::checks::row_check) its program after this group has
+    /// Whether this is the catalog of a fleet on tables, which checks its program against the rows after this group has
     /// started.
     pub(crate) fn checks_rows_of_groups(&self) -> bool {
         self.local.fleet().has_groups() && self.local.state().application.schema_version().is_some()

@@ -5,6 +5,7 @@
 
 mod encoding;
 mod reading;
+pub(crate) mod row_check;
 pub(crate) mod start;
 pub(crate) mod subscription;
 pub(crate) mod untyped;

@@ -12,4 +12,3 @@ pub(crate) mod command_types;
 pub(crate) mod damage;
 pub(crate) mod determinism;
 pub(crate) mod divergences;
-pub(crate) mod row_check;

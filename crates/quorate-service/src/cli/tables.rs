@@ -198,7 +198,7 @@ async fn rows(global: &Global, args: RowsArgs) -> Result<(), Failure> {
         limit = limit.saturating_sub(answer.rows.len() as u64);
     }
     output::note(&format!(
-        "there are more than {} rows; raise --limit, or use `dump`",
+        "more rows follow after the first {}; raise --limit, or use `dump`",
         thousands(args.limit)
     ));
     Ok(())

@@ -157,7 +157,10 @@ async fn on_thread<T: Send + 'static>(
 }
 
 fn unreadable_state(error: Failed) -> ApiError {
-    ApiError::unavailable("io", format!("this member cannot read its state: {error}; use another member"))
+    ApiError::unavailable(
+        "io",
+        format!("this member cannot read its state: {error}; try again later, or use another member"),
+    )
 }
 
 pub(super) fn feed_handler<S: StateMachine, E: Clone + Serialize + DeserializeOwned + Send + 'static>(

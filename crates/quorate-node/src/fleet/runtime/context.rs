@@ -111,7 +111,7 @@ pub(crate) struct DriverContext {
     pub(crate) unsynced: VecDeque<UnsyncedWrite>,
     /// Permits to load a state. Otherwise, the commands of loaded replicas would wait behind all other loads.
     pub(crate) loading: ReplicaSemaphore,
-    /// Whether all work on the states waits until the program is [checked](crate::state::checks::row_check) against the rows.
+    /// Whether all work on the states waits until the program is [checked](crate::node::row_check) against the rows.
     pub(crate) awaits_row_check: bool,
     /// Permits to build a snapshot, and the replicas that wait for one.
     pub(crate) building: Arc<Semaphore>,
