@@ -68,11 +68,6 @@ pub(crate) struct Knowledge {
     neighbours: BTreeMap<NodeId, Neighbour>,
     /// The responses to the last probes, where those have passed.
     probes: BTreeMap<NodeId, ProbeReply>,
-    /// For each report that was dropped at the end of an inquiry, when it was made.
-    ///
-    /// Another node may still pass on an older report, in which the inquirer inquires. If this node learned that again, it would begin new
-    /// exchanges and probes, and pass the report back to nodes that have just dropped theirs, once in each round trip.
-    dropped: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -81,6 +76,11 @@ struct Neighbour {
     heard: Instant,
     /// False for release 0.1.5.
     sends_reports: bool,
+    /// What it has said about itself when it was heard.
+    ///
+    /// Only this is passed on. The age of a report leaves out its time in transit, so a report that travels on never grows old. Nodes would
+    /// pass an inquiry that has ended back and forth, and begin new probes in each round trip.
+    first_hand: Option<SentReport>,
 }
 
 /// The request and the response of an exchange, in postcard.
@@ -92,7 +92,7 @@ struct Exchange {
     reports: Vec<SentReport>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct SentReport {
     id: NodeId,
     age: Duration,
@@ -135,9 +135,6 @@ impl Knowledge {
 
     fn learn(&mut self, sent: SentReport) {
         let Some(made) = Instant::now().checked_sub(sent.age) else { return };
-        if self.dropped.get(&sent.id).is_some_and(|dropped| *dropped > made) {
-            return;
-        }
         let known = self.reports.get(&sent.id);
         if known.map_or(self.reports.len() >= REPORTERS_MAX, |known| known.made > made) {
             return;
@@ -152,14 +149,28 @@ impl Knowledge {
     /// Nothing renews the reports after an inquiry, and the probes end too. A leader would compare old fitness with links that it cannot
     /// prove.
     fn end_inquiry(&mut self) {
-        let ended = self.reports.extract_if(.., |_, received| !received.report.inquires);
-        self.dropped.extend(ended.map(|(id, received)| (id, received.made)));
+        self.reports.retain(|_, received| received.report.inquires);
+        for neighbour in self.neighbours.values_mut() {
+            neighbour.first_hand.take_if(|sent| !sent.report.inquires);
+        }
     }
 
-    fn meet(&mut self, id: NodeId, member: Member, sends_reports: bool) {
+    /// Takes the reports of an exchange. `reports` is `None` from release 0.1.5.
+    fn meet(&mut self, id: NodeId, member: Member, reports: Option<Vec<SentReport>>) {
         if self.neighbours.len() < REPORTERS_MAX || self.neighbours.contains_key(&id) {
-            self.neighbours.insert(id, Neighbour { member, heard: Instant::now(), sends_reports });
+            let first_hand = reports.iter().flatten().find(|sent| sent.id == id).cloned();
+            let neighbour =
+                Neighbour { member, heard: Instant::now(), sends_reports: reports.is_some(), first_hand };
+            self.neighbours.insert(id, neighbour);
         }
+        reports.into_iter().flatten().for_each(|sent| self.learn(sent));
+    }
+
+    fn passed_on(self) -> impl Iterator<Item = SentReport> {
+        let neighbours = self.neighbours.into_values();
+        neighbours.filter_map(|neighbour| {
+            Some(SentReport { age: neighbour.heard.elapsed(), ..neighbour.first_hand? })
+        })
     }
 }
 
@@ -181,7 +192,6 @@ impl Reports {
         let lifetime = self.local.timeouts().election_max.saturating_mul(LIFETIME_TIMEOUTS);
         let mut knowledge = self.knowledge.lock();
         knowledge.reports.retain(|_, received| received.made.elapsed() < lifetime);
-        knowledge.dropped.retain(|_, made| made.elapsed() < lifetime);
         knowledge.neighbours.retain(|_, neighbour| neighbour.heard.elapsed() < lifetime);
         knowledge.clone()
     }
@@ -265,7 +275,7 @@ impl Reports {
         match self.peers.ask::<calls::Reports>((id, member), self.message()?, within).await {
             Ok(response) => self.receive(&response),
             Err(PeerCallError::Unsupported(_)) => {
-                self.knowledge.lock().meet(id, member.clone(), false);
+                self.knowledge.lock().meet(id, member.clone(), None);
                 Ok(())
             }
             Err(error) => Err(error.to_string()),
@@ -290,32 +300,20 @@ impl Reports {
         let log = self.local.raft().read_replica(|replica, _| replica.log().last().copied());
         let own = SentReport { id: sender, age: Duration::ZERO, log, report: self.own.borrow().clone() };
 
-        let Knowledge { reports, neighbours, .. } = self.knowledge();
-        let first_hand = reports.into_iter().filter(|(id, _)| neighbours.contains_key(id));
-        let passed_on = first_hand.map(|(id, received)| SentReport {
-            id,
-            age: received.made.elapsed(),
-            log: received.log,
-            report: received.report,
-        });
-        let reports = std::iter::once(own).chain(passed_on).collect();
+        let reports = std::iter::once(own).chain(self.knowledge().passed_on()).collect();
         encode(&Exchange { sender, member: self.local.member().clone(), reports })
     }
 
     fn receive(&self, message: &[u8]) -> Result<(), String> {
-        let Exchange { sender, member, reports } = decode(message)?;
+        let Exchange { sender, member, mut reports } = decode(message)?;
         if sender == self.local.id() {
             return Err(
                 "the request came back to its sender; an address in the membership is wrong".to_owned()
             );
         }
 
-        let mut knowledge = self.knowledge.lock();
-        knowledge.meet(sender, member, true);
-        for sent in reports.into_iter().filter(|sent| sent.id != self.local.id()) {
-            knowledge.learn(sent);
-        }
-        drop(knowledge);
+        reports.retain(|sent| sent.id != self.local.id());
+        self.knowledge.lock().meet(sender, member, Some(reports));
         self.notify();
         Ok(())
     }
@@ -334,21 +332,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_inquiry_that_has_ended_does_not_return_through_another_node() {
-        let report = |inquires, age_ms| SentReport {
-            id: 2,
-            age: Duration::from_millis(age_ms),
+    async fn a_report_travels_two_hops_at_most() {
+        let report = |id, inquires| SentReport {
+            id,
+            age: Duration::ZERO,
             log: None,
             report: Report { inquires, ..Report::default() },
         };
-        let mut knowledge = Knowledge::default();
-        knowledge.learn(report(true, 9));
-        knowledge.learn(report(false, 5));
-        knowledge.end_inquiry();
+        let passed_on = |knowledge: &Knowledge| {
+            Vec::from_iter(knowledge.clone().passed_on().map(|sent| (sent.id, sent.report.inquires)))
+        };
+        let member = || Member::new(crate::api::member::Uid(1), "");
 
-        knowledge.learn(report(true, 9));
-        assert!(knowledge.reports.is_empty());
-        knowledge.learn(report(true, 1));
-        assert!(knowledge.reports[&2].report.inquires, "a new inquiry counts");
+        let mut knowledge = Knowledge::default();
+        knowledge.meet(2, member(), Some(vec![report(2, false)]));
+        knowledge.meet(3, member(), Some(vec![report(3, false), report(2, true)]));
+        assert!(knowledge.reports[&2].report.inquires);
+        assert_eq!(passed_on(&knowledge), [(2, false), (3, false)]);
+
+        knowledge.end_inquiry();
+        assert_eq!(passed_on(&knowledge), []);
     }
 }
