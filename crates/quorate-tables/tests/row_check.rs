@@ -123,7 +123,7 @@ impl Pause {
         // Not a blocking task, for which the runtime of a failed test would wait.
         let (met, meeting) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || met.send(self.barrier.wait()));
-        tokio::time::timeout(LONG, meeting).await.expect("the check reaches the last note").unwrap();
+        tokio::time::timeout(LONG, meeting).await.unwrap().unwrap();
     }
 }
 

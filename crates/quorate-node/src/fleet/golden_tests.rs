@@ -203,7 +203,7 @@ fn extras_are_written_as_in_version_2() {
             EntryHeader { id: id(index), kind: EntryKind::Command { frees_space: true } }.entry(&proposal);
         installed.apply(&[entry], &mut Vec::new()).unwrap();
         installed.publish();
-        assert_eq!(installed.next_timer(Default::default()).is_some(), has_keys);
+        assert_eq!(installed.next_timer(Default::default(), false).is_some(), has_keys);
     }
 }
 
