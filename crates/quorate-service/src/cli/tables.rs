@@ -211,15 +211,11 @@ async fn ask(client: &Client, group: Option<GroupId>, query: TableQuery) -> Resu
 }
 
 async fn dump(global: &Global, args: DumpArgs, dump_tables: DumpTables) -> Result<(), Failure> {
-    if let (Some(from), Some(to)) = (&args.from, &args.to)
-        && let (Ok(from), Ok(to)) = (std::fs::canonicalize(from), std::fs::canonicalize(to))
-        && from == to
+    if let Some(backup) = &args.from
+        && args.to.as_ref().is_some_and(|to| is_same_file(backup, to))
     {
-        return Err(Failure::new(
-            Exit::Usage,
-            "usage",
-            "the dump would overwrite its backup; give --to another file",
-        ));
+        let error = "the dump would overwrite its backup; give --to another file";
+        return Err(Failure::new(Exit::Usage, "usage", error));
     }
 
     let file = args.to.map(|to| OutputFile::create(&to, PRIVATE)).transpose()?;
@@ -244,6 +240,11 @@ async fn dump(global: &Global, args: DumpArgs, dump_tables: DumpTables) -> Resul
     let error =
         format!("the backup is partial, so the dump lacks groups: {}", thousands(missing.len() as u64));
     Err(Failure::new(Exit::Failed, "groups_missing", error))
+}
+
+/// False if one of them does not exist.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
 /// Returns the wanted groups that a partial backup lacks. Blocks.
