@@ -56,6 +56,12 @@ impl Error {
         Self::new(format_args!("it is nested more than {DEPTH_MAX} levels deep"))
     }
 
+    pub(crate) fn ambiguous() -> Self {
+        Self::new(
+            "it decodes to the same data in other types, as two `untagged` variants of one shape do; give the enum a tag",
+        )
+    }
+
     pub(crate) fn cause(&self) -> &Cause {
         &self.0.0
     }

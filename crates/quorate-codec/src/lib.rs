@@ -1,6 +1,7 @@
 //! Encodes serde values by name, and detects what another version of their type would lose.
 //!
-//! A reader decodes, and checks that the value has all that the bytes had. It may only lose fields that hold the writer's default.
+//! A reader decodes, and checks that the value has all that the bytes had. It may only lose fields that hold the writer's default, and only
+//! if it has no further field itself.
 //!
 //! ```
 //! # use serde::{Deserialize, Serialize};
@@ -53,8 +54,8 @@
 //!
 //! # Undetected changes
 //!
-//! No check sees a changed default, `untagged` variants of equal shape, swapped tuple fields of one type, or the order of a list that
-//! becomes a set.
+//! Serde shows no difference between `untagged` variants that hold the very same types, so the first one is always read. No check sees
+//! swapped tuple fields of one type, the order of a list that becomes a set, or the changed default of a field that the bytes lack.
 //!
 //! A type with `deny_unknown_fields` or a flattened map refuses a state with a new field, even if the field holds its default.
 //! Only named fields can be added: a longer tuple is refused, and so is a unit variant that gets fields.
@@ -81,7 +82,7 @@ pub use error::Error;
 pub use loss::{decode, decode_dropping, default_marks, is_dropped};
 pub use outline::{Outline, check_same};
 pub use state::{StateHeader, allow_trials, are_trials_allowed};
-pub use value::{Encoded, Name, encode, example};
+pub use value::{Ambiguity, Encoded, Name, encode, encode_with, example};
 pub use walker::{Digest, digest, write_stream};
 
 /// Maximum nesting of structs, variants and collections. Options and newtypes count a quarter each.

@@ -128,19 +128,21 @@ fn loss(bytes: &[u8], again: Walked, recode: Recode, dropped: &[&str]) -> Result
         Document::new(&again.bytes, &Cbor, &again.key_marks),
         &mut |_, _, _| (),
     )?;
-    let Comparison { tree, missing, changed, with_other_role, .. } = &comparison;
+    let Comparison { tree, missing, changed, with_other_role, extended, .. } = &comparison;
     let digest = again.digest;
     drop(again);
 
     let marked = marked_nodes(tree)?;
     let is_same = |bytes: &[u8]| recode(bytes, None).is_ok_and(|other| other.digest == digest);
-    let mut lost = missing.difference(&marked);
+    // A reader with a further field may lose none. The two could be one renamed field, which would come back with its new default.
+    let losable = if extended.is_empty() { marked.clone() } else { NodeSet::default() };
+    let mut lost = missing.difference(&losable);
+    // A field that the reader rejects or collects would make a difference in every trial.
+    let omitted = missing.intersection(&losable);
     // A skipped field holds the reader's default. One that was renamed with an alias does not.
-    if !lost.is_empty() && is_same(&tree.without(missing)) {
-        // A marked field that the reader rejects or collects would make a difference in every trial.
-        let omitted = missing.intersection(&marked);
+    if !lost.is_empty() && is_same(&tree.without(missing)) && is_same(&tree.without(&omitted)) {
         let trials =
-            Trials { marked: &marked, omitted: &omitted, replace: |_| UNEXPECTED, is_same: &is_same };
+            Trials { marked: &losable, omitted: &omitted, replace: |_| UNEXPECTED, is_same: &is_same };
         lost = comparison.ignored(&lost, &trials)?;
     }
 

@@ -32,13 +32,13 @@ pub struct Outline {
 ///
 /// # Errors
 ///
-/// If the [digests](crate::digest) differ, with the path of a difference.
+/// If the [digests](crate::digest) differ, with the path of a difference. If the types of the parts differ.
 pub fn check_same<T: Serialize>(written: &T, decoded: &T) -> Result<()> {
-    if compact_digest(&written)? == compact_digest(&decoded)? {
-        Ok(())
-    } else {
-        Err(difference(&written, &decoded))
+    let (ours, theirs) = (compact_digest(&written)?, compact_digest(&decoded)?);
+    if ours.digest != theirs.digest {
+        return Err(difference(&written, &decoded));
     }
+    if ours.types == theirs.types { Ok(()) } else { Err(Error::ambiguous()) }
 }
 
 pub(crate) fn difference(written: &dyn Walk, decoded: &dyn Walk) -> Error {

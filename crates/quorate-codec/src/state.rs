@@ -11,7 +11,7 @@ use crate::cbor::{Input, part, splice};
 use crate::decoder::{Recode, recode};
 use crate::loss::{UNEXPECTED, trials_max};
 use crate::outline::{Outliner, PATHS_MAX, Purpose, Sampled, Verdict};
-use crate::walker::{Walk, Walked, compact_digest};
+use crate::walker::{TypedDigest, Walk, Walked, compact_digest};
 use crate::{Digest, Error, Outline, Result};
 
 /// The size up to which a state is its own sample if its type rejects a pruned one, in bytes.
@@ -58,6 +58,9 @@ pub fn are_trials_allowed() -> bool {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StateHeader {
     digest: Digest,
+    /// See [`TypedDigest::types`]. Only the writer has it, because another program may have other types.
+    #[serde(skip)]
+    types: Option<u64>,
     outline: Outline,
     /// One for each row of the outline.
     sampled: Vec<Sampled>,
@@ -85,7 +88,8 @@ impl StateHeader {
         for (row, sampled) in outline.rows.iter().zip(&mut sampled) {
             sampled.is_default = row.count > 0 && row.filled == 0;
         }
-        Ok(Self { digest: walked.compact_digest(&state)?, outline, sampled, sample: walked.bytes })
+        let TypedDigest { digest, types } = walked.compact_digest(&state)?;
+        Ok(Self { digest, types: Some(types), outline, sampled, sample: walked.bytes })
     }
 
     /// The digest of the state that was written.
@@ -138,14 +142,15 @@ impl StateHeader {
     ///
     /// If it does not, with the path of a difference.
     pub fn check_same<S: Serialize>(&self, decoded: &S) -> Result<()> {
-        if compact_digest(&decoded)? == self.digest {
-            Ok(())
-        } else {
-            Err(self.outline.mismatch(&Outline::of(decoded)?))
+        let TypedDigest { digest, types } = compact_digest(&decoded)?;
+        if digest != self.digest {
+            return Err(self.outline.mismatch(&Outline::of(decoded)?));
         }
+        if self.types.is_none_or(|written| written == types) { Ok(()) } else { Err(Error::ambiguous()) }
     }
 
-    /// For a reader: all paths that decoding has lost or changed, sorted. Fields that hold the writer's default everywhere do not count.
+    /// For a reader: all paths that decoding has lost or changed, sorted. Fields that hold the writer's default everywhere do not count,
+    /// unless the reader has a new field.
     ///
     /// # Errors
     ///
@@ -159,17 +164,18 @@ impl StateHeader {
         if (1..COPY_BYTES_MAX).contains(&outliner.pruned_bytes) && recode(&walked.bytes, None).is_err() {
             (outliner, walked) = Outliner::fitting(state, Purpose::Copy)?;
         }
-        let (digest, (outline, mut sampled)) = (walked.compact_digest(state)?, outliner.finish());
+        let TypedDigest { digest, types } = walked.compact_digest(state)?;
+        let (outline, mut sampled) = outliner.finish();
         let mut trials = Trials::new(&walked.bytes, recode);
         for (row, sampled) in outline.rows.iter().zip(&mut sampled) {
             sampled.is_default = row.count > 0 && trials.is_default(sampled);
         }
         let sample = if trials.unchanged.is_some() { walked.bytes } else { Vec::new() };
-        Ok(Self { digest, outline, sampled, sample })
+        Ok(Self { digest, types: Some(types), outline, sampled, sample })
     }
 
     fn lost_in(&self, decoded: &dyn Walk, recode: Recode) -> Result<Vec<String>> {
-        if compact_digest(decoded)? == self.digest {
+        if compact_digest(decoded)?.digest == self.digest {
             return Ok(Vec::new());
         }
         // The reader's type may have more fields.
@@ -178,8 +184,8 @@ impl StateHeader {
         let outline = outliner.finish().0;
         // A flattened map collects the fields that its struct does not know.
         let collecting = outline.with_other_keys(&self.outline);
-        // Without trials, a mark only says that the field is empty. If `enabled: false` is renamed, it comes back as its default `true`.
-        let may_be_renamed = !are_trials_allowed() && outline.has_gained(&self.outline);
+        // A renamed field that holds its old default would come back with its new one.
+        let may_be_renamed = outline.has_gained(&self.outline);
         Ok(self.outline.judge(&outline, &mut |index, written, read, outer| {
             let Some(sampled) = self.sampled.get(index) else { return Verdict::Differs };
             let is_partial = outer == Verdict::Partial;
@@ -193,9 +199,8 @@ impl StateHeader {
                 }
                 Some(read) if written.is_partial(read) => Verdict::Partial,
                 Some(read) if written.sum == read.sum => Verdict::Same,
-                None if sampled.is_default && (may_be_renamed || collecting.contains(&written.parent)) => {
-                    Verdict::Differs
-                }
+                None if sampled.is_default && collecting.contains(&written.parent) => Verdict::Differs,
+                None if sampled.is_default && may_be_renamed && !trials.is_known(sampled) => Verdict::Differs,
                 None if sampled.is_default || sampled.range.is_empty() => Verdict::Dropped,
                 None if is_partial && written.count == 0 => Verdict::Partial,
                 // The reader skips the field everywhere.

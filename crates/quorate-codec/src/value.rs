@@ -17,7 +17,7 @@ use crate::loss::trials_max;
 use crate::outline::difference;
 use crate::range_log::{Entry, RangeLog};
 use crate::walker::{Walk, Walked, Walker, write};
-use crate::{Digest, Result};
+use crate::{Digest, Error, Result};
 
 /// Maximum size of [`DEFAULTS`].
 const DEFAULTS_MAX: usize = 1 << 14;
@@ -64,9 +64,30 @@ pub struct Name {
 ///
 /// If the value cannot be encoded, or does not read back.
 pub fn encode<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<Encoded> {
+    encode_with(value, Ambiguity::Refused)
+}
+
+/// What happens to a value that decodes to the same data in other types, as one of two `untagged` variants of one shape does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ambiguity {
+    /// It is an error.
+    Refused,
+    /// It is encoded, as in release 0.1.5. A log entry of that release must keep its effect.
+    Accepted,
+}
+
+/// As [`encode`], with a choice for ambiguous values.
+///
+/// # Errors
+///
+/// As [`encode`].
+pub fn encode_with<T: Serialize + DeserializeOwned + 'static>(
+    value: &T,
+    ambiguity: Ambiguity,
+) -> Result<Encoded> {
     let mut index = Index::new();
     let walked = write(&value, Some(&mut index))?;
-    check(&value, &walked, &&read::<T>(&walked.bytes)?)?;
+    check(&value, &walked, &&read::<T>(&walked.bytes)?, ambiguity)?;
     Ok(Encoded::marked(walked, index, TypeId::of::<T>(), recode::<T>))
 }
 
@@ -88,15 +109,16 @@ pub fn example<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Result<T
     read(&replaced.unwrap_or(short).bytes)
 }
 
-fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk) -> Result<()> {
+fn check(value: &dyn Walk, walked: &Walked, decoded: &dyn Walk, ambiguity: Ambiguity) -> Result<()> {
     let again = Walker::default().run(decoded)?;
-    if walked.collected_count == again.collected_count
-        && walked.compact_digest(value)? == again.compact_digest(decoded)?
-    {
-        Ok(())
-    } else {
-        Err(difference(value, decoded))
+    let (ours, theirs) = (walked.compact_digest(value)?, again.compact_digest(decoded)?);
+    if walked.collected_count != again.collected_count || ours.digest != theirs.digest {
+        return Err(difference(value, decoded));
     }
+    if ours.types != theirs.types && ambiguity == Ambiguity::Refused {
+        return Err(Error::ambiguous());
+    }
+    Ok(())
 }
 
 /// The positions of some edits among all edits of a phase of shrinking.

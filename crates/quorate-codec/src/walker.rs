@@ -22,13 +22,22 @@ pub struct Digest {
     pub fields: u64,
 }
 
+/// Compares a value with what the same program has decoded from its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TypedDigest {
+    pub(crate) digest: Digest,
+    /// Covers the types of numbers, and the names of structs and enums. The bytes have neither, so a reader takes the first `untagged`
+    /// variant that fits: `Order(7_u64)` comes back as `User(7_u32)`, with the same `digest`.
+    pub(crate) types: u64,
+}
+
 /// The digest of a value in its compact form, because the human-readable form may omit details.
 ///
 /// # Errors
 ///
 /// If `Serialize` fails, or the value is nested too deeply.
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> Result<Digest> {
-    compact_digest(&value)
+    Ok(walk_compact(&value)?.digest)
 }
 
 /// Writes a value of any size, without checks or default marks. A [`StateHeader`](crate::StateHeader) provides both.
@@ -41,8 +50,8 @@ pub fn write_stream<T: Serialize>(value: &T, out: &mut dyn Write) -> Result<()> 
     out.write_all(&rest.bytes).map_err(Error::new)
 }
 
-pub(crate) fn compact_digest(value: &dyn Walk) -> Result<Digest> {
-    Ok(walk_compact(value)?.digest)
+pub(crate) fn compact_digest(value: &dyn Walk) -> Result<TypedDigest> {
+    Ok(walk_compact(value)?.typed_digest())
 }
 
 pub(crate) fn walk_compact(value: &dyn Walk) -> Result<Walked> {
@@ -68,6 +77,8 @@ impl<T: Serialize + ?Sized> Walk for &T {
 pub(crate) struct Walked {
     pub(crate) bytes: Vec<u8>,
     pub(crate) digest: Digest,
+    /// See [`TypedDigest::types`].
+    types: u64,
     /// The offsets of the *collected keys*, which are the text keys of flattened maps, and of the other maps with text keys.
     /// Empty if no bytes are kept.
     pub(crate) key_marks: Vec<usize>,
@@ -77,8 +88,12 @@ pub(crate) struct Walked {
 }
 
 impl Walked {
-    pub(crate) fn compact_digest(&self, value: &dyn Walk) -> Result<Digest> {
-        if self.two_form_count > 0 { compact_digest(value) } else { Ok(self.digest) }
+    pub(crate) fn typed_digest(&self) -> TypedDigest {
+        TypedDigest { digest: self.digest, types: self.types }
+    }
+
+    pub(crate) fn compact_digest(&self, value: &dyn Walk) -> Result<TypedDigest> {
+        if self.two_form_count > 0 { compact_digest(value) } else { Ok(self.typed_digest()) }
     }
 }
 
@@ -167,6 +182,7 @@ pub(crate) struct Walker<'a> {
     outer: Vec<Frame>,
     depth: Depth,
     fields: u64,
+    types: u64,
     key_marks: Vec<usize>,
     collected_count: usize,
     packed: Vec<u8>,
@@ -208,6 +224,7 @@ impl<'a> Walker<'a> {
         Ok(Walked {
             bytes: self.out,
             digest,
+            types: self.types,
             key_marks: self.key_marks,
             collected_count: self.collected_count,
             two_form_count: self.two_form_count.get(),
@@ -218,6 +235,17 @@ impl<'a> Walker<'a> {
     #[inline(always)]
     fn digest(&self, scalar: Scalar) -> u64 {
         if self.stream.is_some() { 0 } else { scalar.digest() }
+    }
+
+    /// Notes the type of the next value, together with its field or key.
+    #[inline(always)]
+    fn add_type(&mut self, hash: u64) {
+        self.types = self.types.wrapping_add(hash.wrapping_mul(self.frame.key.unwrap_or(0) | 1));
+    }
+
+    fn named_type(&mut self, name: &str) -> &mut Self {
+        self.add_type(self.digest(Scalar::Text(name.as_bytes())));
+        self
     }
 
     fn name(&mut self, step: Step, name: &str) {
@@ -360,9 +388,20 @@ impl<'a> Walker<'a> {
     }
 }
 
+/// The short name of a primitive type, as a number.
+const fn primitive(name: &str) -> u64 {
+    let (mut number, mut bytes) = (0, name.as_bytes());
+    while let [first, rest @ ..] = bytes {
+        number = number << 8 | *first as u64;
+        bytes = rest;
+    }
+    number
+}
+
 macro_rules! scalars {
     ($($scalar:path: $($method:ident($type:ty))*;)*) => {$($(
         fn $method(self, value: $type) -> Result<()> {
+            self.add_type(const { primitive(stringify!($type)) });
             self.scalar($scalar(value.into()))
         }
     )*)*};
@@ -390,13 +429,14 @@ impl Serializer for &mut Walker<'_> {
     #[inline]
     fn serialize_u8(self, value: u8) -> Result<()> {
         if self.frame.container != Container::List || self.somes > 0 {
-            return self.serialize_u16(value.into());
+            return self.scalar(Scalar::Unsigned(value.into()));
         }
         self.packed.push(value);
         if self.packed.len() < PACKED_BYTES_MAX { Ok(()) } else { self.flush_packed() }
     }
 
     fn serialize_char(self, value: char) -> Result<()> {
+        self.add_type(primitive("char"));
         self.serialize_str(value.encode_utf8(&mut [0; 4]))
     }
 
@@ -422,34 +462,35 @@ impl Serializer for &mut Walker<'_> {
     }
 
     fn serialize_unit(self) -> Result<()> {
+        self.add_type(primitive("()"));
         self.serialize_none()
     }
 
-    fn serialize_unit_struct(self, _: &str) -> Result<()> {
-        self.serialize_none()
+    fn serialize_unit_struct(self, name: &str) -> Result<()> {
+        self.named_type(name).serialize_none()
     }
 
     fn serialize_unit_variant(self, name: &str, _: u32, variant: &str) -> Result<()> {
         // With `tag` and `content`, an enum is a struct whose first field is an enum of the same name.
         let is_tag = self.frame.count == 0 && self.struct_name == name;
-        self.leaf(
+        self.named_type(name).leaf(
             Scalar::Text(variant.as_bytes()),
             if is_tag { &Content::Tag } else { &Content::UnitVariant },
         )
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<()> {
-        self.wrapped(value)
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Result<()> {
+        self.named_type(name).wrapped(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _: &str,
-        _: u32,
         name: &str,
+        _: u32,
+        variant: &str,
         value: &T,
     ) -> Result<()> {
-        value.serialize(self.open_variant(name)?)?;
+        value.serialize(self.named_type(name).open_variant(variant)?)?;
         self.close(1)
     }
 
@@ -472,12 +513,12 @@ impl Serializer for &mut Walker<'_> {
         self.open(Container::Tuple)
     }
 
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
-        self.open(Container::Tuple)
+    fn serialize_tuple_struct(self, name: &str, _: usize) -> Result<Self> {
+        self.named_type(name).open(Container::Tuple)
     }
 
-    fn serialize_tuple_variant(self, _: &str, _: u32, name: &str, _: usize) -> Result<Self> {
-        self.open_variant(name)?.open(Container::Tuple)
+    fn serialize_tuple_variant(self, name: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
+        self.named_type(name).open_variant(variant)?.open(Container::Tuple)
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self> {
@@ -486,12 +527,12 @@ impl Serializer for &mut Walker<'_> {
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Self> {
-        self.open(Container::Map)?.struct_name = name;
+        self.named_type(name).open(Container::Map)?.struct_name = name;
         Ok(self)
     }
 
-    fn serialize_struct_variant(self, _: &str, _: u32, name: &str, _: usize) -> Result<Self> {
-        self.open_variant(name)?.open(Container::Map)
+    fn serialize_struct_variant(self, name: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
+        self.named_type(name).open_variant(variant)?.open(Container::Map)
     }
 
     fn is_human_readable(&self) -> bool {

@@ -157,6 +157,53 @@ fn a_rename_is_refused_even_with_an_alias() {
 }
 
 #[test]
+fn a_renamed_field_does_not_take_another_default() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Note {
+        #[serde(default = "yes")]
+        private: bool,
+    }
+    fn yes() -> bool {
+        true
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Renamed {
+        #[serde(default)]
+        is_private: bool,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Strict {
+        #[serde(default)]
+        is_private: bool,
+    }
+    assert_loses::<Vec<Renamed>>(&vec![Note { private: true }], &["[].private"]);
+    assert_loses::<Note>(&Renamed { is_private: false }, &["is_private"]);
+    assert_eq!(as_command::<Strict>(&Note { private: true }).unwrap_err().lost(), ["private"]);
+}
+
+#[test]
+fn a_reader_with_a_further_field_may_skip_an_old_one() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Next {
+        price: u32,
+        #[serde(default)]
+        discount: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<String>,
+        #[serde(default)]
+        is_urgent: bool,
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Flattened {
+        #[serde(flatten)]
+        all: Next,
+    }
+    assert_loses::<Vec<Next>>(&vec![New::default()], &[]);
+    assert_loses::<Vec<Flattened>>(&vec![New::default()], &[]);
+}
+
+#[test]
 fn a_type_that_denies_unknown_fields_accepts_defaults() {
     #[derive(Debug, Serialize, Deserialize)]
     #[serde(deny_unknown_fields)]

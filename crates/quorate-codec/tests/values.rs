@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_codec::{DEPTH_MAX, StateHeader, encode, example};
+use quorate_codec::{Ambiguity, DEPTH_MAX, StateHeader, check_same, decode, encode, encode_with, example};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
@@ -163,4 +163,42 @@ fn raw_json_comes_back() {
     for read in [as_command::<Box<RawValue>>(&raw), as_state(&raw)] {
         assert_eq!(read.unwrap().get(), raw.get());
     }
+}
+
+#[test]
+fn an_untagged_variant_that_would_come_back_as_an_earlier_one_is_refused() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Either<A, B> {
+        First(A),
+        Second(B),
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct User(u64);
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Order(u64);
+
+    #[track_caller]
+    fn assert_second_is_refused<A: Data + PartialEq, B: Data + PartialEq>(first: A, second: B) {
+        assert_returns(&vec![Either::<A, B>::First(first)]);
+
+        let value = vec![Either::<A, B>::Second(second)];
+        let decoded: Vec<Either<A, B>> =
+            decode(&encode_with(&value, Ambiguity::Accepted).unwrap().bytes).unwrap();
+        let checks = [
+            encode(&value).map(drop),
+            check_same(&value, &decoded),
+            StateHeader::of(&value).unwrap().check_same(&decoded),
+        ];
+        for check in checks {
+            assert!(check.unwrap_err().to_string().contains("give the enum a tag"));
+        }
+    }
+    assert_second_is_refused(7_u32, 7_u64);
+    assert_second_is_refused(7_i64, 7_u64);
+    assert_second_is_refused(0.5_f32, 0.5_f64);
+    assert_second_is_refused("a".to_owned(), 'a');
+    assert_second_is_refused(User(7), Order(7));
+    assert_second_is_refused((), None::<u8>);
+    assert_returns(&Either::<u32, u64>::Second(1 << 40));
 }

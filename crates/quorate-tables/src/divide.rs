@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::{fmt, io};
 
+use quorate_codec::Ambiguity;
 use quorate_node::Failed;
 use quorate_node::fleet::{GroupId, Placement, StreamedImport};
 
@@ -86,7 +87,7 @@ impl SnapshotSink for GroupSnapshots<'_> {
         if self.begun.insert(group) {
             snapshot::write_header(&mut bytes, &self.in_force)?;
         }
-        let encoded = row.encode()?;
+        let encoded = row.encode(Ambiguity::Refused)?;
         snapshot::write_row(&mut bytes, &encoded.name, &encoded.content.bytes)?;
         (self.append)(group, &bytes)
     }

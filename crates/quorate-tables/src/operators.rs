@@ -6,6 +6,7 @@ use std::io::{self, Read};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use quorate_codec::Ambiguity;
 use quorate_node::Failed;
 use quorate_node::disk::{KeySelection, PrintRow, TableAnswer, TablePosition, TableQuery, TableSize};
 
@@ -164,7 +165,7 @@ fn as_line(row: &dyn AnyRow) -> io::Result<String> {
     }
 
     let key = key.map(|key| format!(r#""key":{key},"#)).unwrap_or_default();
-    let stored = BASE64_STANDARD.encode(row.encode()?.content.bytes);
+    let stored = BASE64_STANDARD.encode(row.encode(Ambiguity::Refused)?.content.bytes);
     Ok(format!(r#"{{"table":{table},{key}"cbor":"{stored}"}}"#))
 }
 

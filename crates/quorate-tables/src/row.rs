@@ -6,7 +6,7 @@
 use std::any::Any;
 use std::io;
 
-use quorate_codec::{Digest, Encoded};
+use quorate_codec::{Ambiguity, Digest, Encoded};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +58,7 @@ pub(crate) trait AnyRow {
 
     fn name(&self) -> Result<Vec<u8>, Error>;
 
-    fn encode(&self) -> Result<EncodedRow, Error>;
+    fn encode(&self, ambiguity: Ambiguity) -> Result<EncodedRow, Error>;
 
     fn digest(&self, is_ordered: bool) -> Result<(Digest, u64), quorate_codec::Error>;
 }
@@ -118,10 +118,10 @@ impl<K: Key, V: Value> AnyRow for TypedRow<K, V> {
         name.ok_or_else(|| Error::rejected(Rejection::KeyTooLong { table: self.table.to_owned() }))
     }
 
-    fn encode(&self) -> Result<EncodedRow, Error> {
+    fn encode(&self, ambiguity: Ambiguity) -> Result<EncodedRow, Error> {
         let name = self.name()?;
-        let content =
-            quorate_codec::encode(&self.content).map_err(|cause| Error::unstorable(self.table, cause))?;
+        let content = quorate_codec::encode_with(&self.content, ambiguity)
+            .map_err(|cause| Error::unstorable(self.table, cause))?;
         Ok(EncodedRow { name, content })
     }
 

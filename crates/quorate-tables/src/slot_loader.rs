@@ -2,6 +2,7 @@
 
 use std::io;
 
+use quorate_codec::Ambiguity;
 use quorate_node::fleet::Slot;
 
 use crate::View;
@@ -53,7 +54,7 @@ impl SnapshotSink for SlotLoader {
 
     /// Does not rewrite the row: on the other members, it may still have its old form.
     fn add_row(&mut self, row: &dyn AnyRow) -> io::Result<()> {
-        self.writer.store(row)?;
+        self.writer.store(row, Ambiguity::Refused)?;
         self.store_if_full()
     }
 

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
+use quorate_codec::Ambiguity;
+
 use crate::database::{Section, SlotView};
 use crate::key::{position_of, row_at};
 use crate::row::{AnyRow, EncodedRow};
@@ -78,8 +80,8 @@ impl Writer {
     }
 
     /// Adds a row as it is, or replaces its value. Returns its name.
-    pub(crate) fn store(&mut self, row: &dyn AnyRow) -> Result<Vec<u8>, Error> {
-        let EncodedRow { name, content } = row.encode()?;
+    pub(crate) fn store(&mut self, row: &dyn AnyRow, ambiguity: Ambiguity) -> Result<Vec<u8>, Error> {
+        let EncodedRow { name, content } = row.encode(ambiguity)?;
         // During an upgrade, only some members write a new field with its default. They must not reach the limit before the others.
         self.count(CHANGE_BYTES + name.len() + content.len_without_defaults())?;
         self.update_indexes(row.table(), &name, Some(&content.bytes))?;
@@ -118,7 +120,8 @@ impl Writer {
                 rewrite.change(row);
             }
         }
-        let name = self.store(row)?;
+        let ambiguity = if self.in_force.is_marked { Ambiguity::Refused } else { Ambiguity::Accepted };
+        let name = self.store(row, ambiguity)?;
         self.resume_after(&name)
     }
 

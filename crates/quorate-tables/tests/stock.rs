@@ -15,6 +15,16 @@ pub(crate) struct Item {
     pub(crate) count: u32,
     #[serde(default)]
     pub(crate) slug: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) maker: Option<Maker>,
+}
+
+/// A small `Company` is read as a `Person`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Maker {
+    Person(u32),
+    Company(u64),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -165,7 +175,7 @@ release!(
 );
 
 pub(crate) fn item(sku: impl ToString, tags: &[u8], count: u32) -> Item {
-    Item { sku: sku.to_string(), tags: tags.to_vec(), count, slug: None }
+    Item { sku: sku.to_string(), tags: tags.to_vec(), count, slug: None, maker: None }
 }
 
 pub(crate) fn items(view: &View) -> Items {

@@ -173,6 +173,31 @@ fn a_lost_untagged_variant_is_refused() {
 }
 
 #[test]
+fn a_renamed_field_is_refused_also_if_all_rows_hold_its_default() {
+    #[derive(Serialize, Deserialize)]
+    struct Commented {
+        comment: Option<String>,
+        cents: u64,
+    }
+    let stored = Stored::new([(1_u8, noted(""))]);
+    stored.refuses::<OneTable<u8, Commented>>("`value.note`");
+    stored.accepts::<OneTable<u8, Commented, DROPPING>>();
+}
+
+#[test]
+fn a_row_that_would_be_read_as_another_untagged_variant_is_not_loaded() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Id {
+        User(u32),
+        Order(u64),
+    }
+    let fill = |id| OneTable::<u8, Id>::fill(tempdir().unwrap().path(), [(1, id)]).map(drop);
+    fill(Id::User(7)).unwrap();
+    assert!(fill(Id::Order(7)).unwrap_err().to_string().contains("`rows`"));
+}
+
+#[test]
 fn a_damaged_or_missing_name_of_the_last_program_admits_no_other() {
     let stored = Stored::new([(1_u8, noted("late"))]);
     let file = stored.path().join("types");

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
-use self::stock::{Command, EVENTS_KEPT, Items, Refusal, Release, item, items, v0, v1, v2};
+use self::stock::{Command, EVENTS_KEPT, Item, Items, Maker, Refusal, Release, item, items, v0, v1, v2};
 use super::*;
 use crate::events::EventRow;
 use crate::{Cursor, KEY_BYTES_MAX, Rejection};
@@ -357,6 +357,17 @@ fn rows_of_0_1_5_need_a_version_for_a_new_index_but_their_backup_does_not() {
 
     let (_folder, path, _) = old.close();
     assert!(Tables::<v0::Stock>::open(&path).unwrap_err().to_string().contains("`.since(1)`"));
+}
+
+#[test]
+fn an_ambiguous_row_is_rejected_except_in_an_entry_of_0_1_5() {
+    let put = |id| Command::Put(vec![(id, Item { maker: Some(Maker::Company(7)), ..item("a", &[], 1) })]);
+    let mut replica = Replica::<v0::Stock>::new();
+    replica.run(None, put(1)).unwrap();
+
+    let rejection = Rejection::Unstorable { table: "items".to_owned() };
+    assert_eq!(replica.run(Some(0), put(2)), Err(Refusal::Rejected(rejection)));
+    assert_eq!(Vec::from_iter(replica.copy::<v0::Stock>().items().into_keys()), [1]);
 }
 
 #[test]
