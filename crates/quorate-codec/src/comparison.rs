@@ -215,7 +215,7 @@ impl<'a> Comparison<'a> {
         if node.own != twin.own || node.unnamed_count != twin.unnamed_count {
             self.changed.insert(&node);
             on_change(&node, self.tree.value(&node), other.value(&twin));
-        } else if node.child_count > 0 {
+        } else if node.child_count > 0 || twin.child_count > 0 {
             levels.push(Level { ours: Siblings::of(&node), theirs: Siblings::of(&twin) });
         }
     }

@@ -58,7 +58,7 @@ impl Error {
 
     pub(crate) fn ambiguous() -> Self {
         Self::new(
-            "it decodes to the same data in other types, as two `untagged` variants of one shape do; give the enum a tag",
+            "it decodes to the same data in other types, as two `untagged` variants of one shape do; use the first of them, or an enum with tags",
         )
     }
 

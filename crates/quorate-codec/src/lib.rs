@@ -54,8 +54,9 @@
 //!
 //! # Undetected changes
 //!
-//! Serde shows no difference between `untagged` variants that hold the very same types, so the first one is always read. No check sees
-//! swapped tuple fields of one type, the order of a list that becomes a set, or the changed default of a field that the bytes lack.
+//! Serde shows no difference between `untagged` variants that serialize alike, such as a `String` and a `PathBuf`, so the first one is read.
+//! The bytes do not name a field that `skip_serializing_if` omits, so no check sees its changed default, or a rename from or to such a field.
+//! No check sees swapped tuple fields of one type, or the order of a list that becomes a set.
 //!
 //! A type with `deny_unknown_fields` or a flattened map refuses a state with a new field, even if the field holds its default.
 //! Only named fields can be added: a longer tuple is refused, and so is a unit variant that gets fields.

@@ -237,10 +237,12 @@ impl<'a> Walker<'a> {
         if self.stream.is_some() { 0 } else { scalar.digest() }
     }
 
-    /// Notes the type of the next value, together with its field or key.
+    /// Notes the type of the next value, together with its field, its key, or its position in a tuple.
     #[inline(always)]
     fn add_type(&mut self, hash: u64) {
-        self.types = self.types.wrapping_add(hash.wrapping_mul(self.frame.key.unwrap_or(0) | 1));
+        let Frame { container, count, key, .. } = self.frame;
+        let place = if container == Container::Tuple { count << 1 } else { key.unwrap_or(0) };
+        self.types = self.types.wrapping_add(hash.wrapping_mul(place | 1));
     }
 
     fn named_type(&mut self, name: &str) -> &mut Self {

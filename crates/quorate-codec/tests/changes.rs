@@ -178,6 +178,9 @@ fn a_renamed_field_does_not_take_another_default() {
         is_private: bool,
     }
     assert_loses::<Vec<Renamed>>(&vec![Note { private: true }], &["[].private"]);
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Empty {}
+    assert!(as_command::<(Empty, Renamed)>(&(Note { private: true }, Empty {})).is_err());
     assert_loses::<Note>(&Renamed { is_private: false }, &["is_private"]);
     assert_eq!(as_command::<Strict>(&Note { private: true }).unwrap_err().lost(), ["private"]);
 }

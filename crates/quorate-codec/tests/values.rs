@@ -191,13 +191,14 @@ fn an_untagged_variant_that_would_come_back_as_an_earlier_one_is_refused() {
             StateHeader::of(&value).unwrap().check_same(&decoded),
         ];
         for check in checks {
-            assert!(check.unwrap_err().to_string().contains("give the enum a tag"));
+            assert!(check.unwrap_err().to_string().contains("`untagged` variants"));
         }
     }
     assert_second_is_refused(7_u32, 7_u64);
     assert_second_is_refused(7_i64, 7_u64);
     assert_second_is_refused(0.5_f32, 0.5_f64);
     assert_second_is_refused("a".to_owned(), 'a');
+    assert_second_is_refused((7_u32, 8_u64), (7_u64, 8_u32));
     assert_second_is_refused(User(7), Order(7));
     assert_second_is_refused((), None::<u8>);
     assert_returns(&Either::<u32, u64>::Second(1 << 40));

@@ -79,10 +79,8 @@ use crate::state::application::table_query::{PrintRow, TableQuery, TableResult};
 /// Do not add a field beside a flattened map. If a client uses its name as a key, the upgraded members stop at that command. Only the
 /// encoding by name tells a key from a field: with [`Format::Json`] and data by position, those members read the key as the field.
 ///
-/// Add `skip_serializing_if` to a field in a release that adds no field. For the older program, the two changes together look like a rename.
-///
-/// No check sees `untagged` variants that hold the very same types, swapped tuple fields of one type, or the lost order of a list that
-/// becomes a set.
+/// No check sees `untagged` variants that serialize alike, a rename from or to a field that `skip_serializing_if` omits, swapped tuple
+/// fields of one type, or the lost order of a list that becomes a set.
 /// A state with `deny_unknown_fields` or a flattened map refuses the snapshots of a program with a further field.
 ///
 /// # Data by position
