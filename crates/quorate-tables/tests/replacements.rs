@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_node::fleet::{Fleet, GroupId, Placement, RestoreOptions};
+use quorate_node::fleet::{Fleet, GroupError, GroupId, HealthProblem, Limits, Placement, RestoreOptions};
 use quorate_node::testing::{ManyGroups, Program, TestCluster};
-use quorate_node::{Disk, ReplicatedMetadata};
+use quorate_node::{Disk, ReplicatedMetadata, StateMachine};
 use quorate_tables::{Abort, Rejection, Table, TableMachine, Tables, Transaction, tables};
+use serde::{Deserialize, Serialize};
 
 tables! {
     for Orders;
@@ -34,6 +35,19 @@ impl TableMachine for Orders {
 
 type State = Disk<Tables<Orders>>;
 
+/// A state in memory.
+#[derive(Default, Clone, Serialize, Deserialize)]
+struct Lines(Vec<String>);
+
+impl StateMachine for Lines {
+    type Command = String;
+    type Response = ();
+
+    fn apply(&mut self, _index: u64, line: String) {
+        self.0.push(line);
+    }
+}
+
 const GROUP: GroupId = 5;
 
 /// The group has one order in the backup of node 1, and two now.
@@ -46,6 +60,27 @@ fn with_backup(seed: u64, placement: Placement) -> TestCluster<State, ManyGroups
         group.propose(2).await.unwrap().unwrap();
     });
     cluster
+}
+
+/// The group is on all three nodes. It has one line in the backup of node 1, and two now.
+fn in_memory_with_backup(limits: Limits) -> TestCluster<Lines, ManyGroups> {
+    let mut cluster = TestCluster::start(1, 3, Program::fleet([], |_| Lines::default()).limits(limits));
+    cluster.run(1, async |fleet| {
+        let group = fleet.create(GROUP, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        group.propose("saved".to_owned()).await.unwrap();
+        fleet.backup_to("/saved").await.unwrap();
+        group.propose("later".to_owned()).await.unwrap();
+    });
+    cluster
+}
+
+async fn lines(fleet: &Fleet<Lines>) -> Vec<String> {
+    fleet.group(GROUP).read(|lines| lines.0.clone()).await.unwrap()
+}
+
+async fn illnesses(fleet: &Fleet<Lines>) -> Vec<HealthProblem> {
+    let replicas = fleet.survey_group(GROUP).await.unwrap().replicas;
+    replicas.into_values().filter_map(|replica| replica.unwrap().illness).collect()
 }
 
 fn replacing() -> RestoreOptions {
@@ -91,6 +126,44 @@ fn a_group_with_a_dead_or_full_node_is_not_replaced() {
             assert_eq!(orders.unwrap().unwrap(), 2);
         });
     }
+}
+
+#[test]
+fn an_idle_group_in_memory_is_not_replaced_beside_a_full_disk() {
+    let mut cluster = in_memory_with_backup(Limits::default());
+    cluster.pass(Duration::from_secs(30));
+    cluster.fill_disk(3);
+    cluster.pass(Duration::from_secs(120));
+    cluster.run(1, async |fleet| {
+        assert!(illnesses(fleet).await.is_empty(), "only the node knows that it is full");
+        let error = fleet.restore_with("/saved", replacing()).await.unwrap_err().to_string();
+        assert!(error.contains("node 3 (its disk is full), and is unchanged"), "{error}");
+        assert_eq!(lines(fleet).await, ["saved", "later"]);
+    });
+
+    cluster.free_disk(3);
+    cluster.pass(Duration::from_secs(120));
+    cluster.run(1, async |fleet| {
+        assert_eq!(fleet.restore_with("/saved", replacing()).await.unwrap().created, 1);
+        assert_eq!(lines(fleet).await, ["saved"]);
+    });
+}
+
+#[test]
+fn a_group_over_its_quota_is_replaced() {
+    let mut limits = Limits::default();
+    limits.group_bytes = 20_000;
+    let mut cluster = in_memory_with_backup(limits);
+    let refusal = (0..100).find_map(|_| cluster.group(GROUP).propose("x".repeat(1000)).err());
+    assert!(matches!(refusal, Some(GroupError::OverQuota { .. })), "{refusal:?}");
+    cluster.pass(Duration::from_secs(30));
+
+    cluster.run(1, async |fleet| {
+        assert!(illnesses(fleet).await.contains(&HealthProblem::OverQuota));
+        assert_eq!(fleet.restore_with("/saved", replacing()).await.unwrap().created, 1);
+        fleet.group(GROUP).propose("again".to_owned()).await.unwrap();
+        assert_eq!(lines(fleet).await, ["saved", "again"]);
+    });
 }
 
 #[test]

@@ -438,3 +438,27 @@ async fn groups_are_read_in_parallel_and_a_split_loses_nothing() {
     let sum = async |group| other.group(group).read(|state| state.sum).await.unwrap();
     assert!((1..=sum(target).await).contains(&sum(source).await));
 }
+
+#[tokio::test(crate = "world")]
+async fn a_group_with_a_hanging_disk_is_not_replaced_even_over_its_quota() {
+    for writes in [0, 60] {
+        let (place, mut limits) = (Place::for_long_waits(), Limits::default());
+        limits.group_bytes = 20_000;
+        let [one, _two, _three] = fleets_with(&place, limits, |builder| builder).await;
+        one.create(1, Placement::voters([1, 2, 3]).preferring(1)).await.unwrap();
+        write(&one, 1, "saved").await;
+        one.backup_to(place.path("backup")).await.unwrap();
+        write(&one, 1, "later").await;
+        for _ in 0..writes {
+            _ = one.group(1).propose("x".repeat(1000)).await;
+        }
+
+        world::machine().set_sync_time(place.dir(3), Duration::from_secs(86_400));
+        create(&one, 2, &[1]).await;
+        eventually(async || one.survey().await.under_replicated(), |groups| *groups == 1).await;
+        let options = fleet::RestoreOptions::default().only([1]).replace();
+        let result = one.restore_with(place.path("backup"), options).await;
+        assert!(lines(&one, 1).await.len() > 1, "after {writes} writes, the state is deleted: {result:?}");
+        assert!(result.unwrap_err().to_string().contains("is unchanged"));
+    }
+}

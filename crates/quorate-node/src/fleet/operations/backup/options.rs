@@ -40,7 +40,7 @@ impl RestoreOptions {
     }
 
     /// Overwrites those of the [chosen](Self::only) groups that exist. **Their present states are deleted**, once the saved ones have loaded.
-    /// Each of these groups must be healthy on all its nodes. It keeps its placement, and its indexes go on rising.
+    /// Each of these groups must be healthy on all its nodes, apart from its quota. It keeps its placement, and its indexes go on rising.
     ///
     /// After an interruption, the group may be missing. The repetition of the call is then an ordinary restore, with the placement in the file.
     pub fn replace(self) -> Self {

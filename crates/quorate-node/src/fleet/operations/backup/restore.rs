@@ -382,15 +382,13 @@ impl Restorer {
             ),
         };
 
-        let surveys = Surveys::new(&self.client);
-        let nodes = surveys.survey().await.nodes;
         let mut last_index = 0;
-        for (node, replica) in surveys.survey_group(group).await?.replicas {
-            // An idle replica does not notice that.
-            if nodes.get(&node).is_some_and(|status| status.is_full) {
+        for (node, replica) in Surveys::new(&self.client).survey_group(group).await?.replicas {
+            let status = replica.map_err(|cause| refusal(node, cause))?;
+            // An idle replica does not notice a full disk.
+            if self.queries.status_on(node).await.map_err(|error| refusal(node, error.to_string()))?.is_full {
                 return Err(refusal(node, "its disk is full".to_owned()));
             }
-            let status = replica.map_err(|cause| refusal(node, cause))?;
             match status.illness {
                 None | Some(HealthProblem::OverQuota) => {}
                 Some(problem) => return Err(refusal(node, problem.to_string())),

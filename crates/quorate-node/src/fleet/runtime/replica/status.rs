@@ -193,8 +193,6 @@ impl GroupReplica {
             Some(HealthProblem::ApplyLags { entries })
         } else if self.leader(now).is_none() {
             Some(HealthProblem::NoLeader)
-        } else if self.snapshots.quota_bytes(&self.machine) > context.setup.limits.group_bytes {
-            Some(HealthProblem::OverQuota)
         } else if let Some(node) = self.space().node_without_space(context) {
             Some(HealthProblem::NoSpace { node })
         } else if entries >= WAITING_MAX / 2
@@ -209,12 +207,20 @@ impl GroupReplica {
             Some(HealthProblem::MemberAway { node: context.setup.node })
         } else if let Some(node) = self.members_away(context).next() {
             Some(HealthProblem::MemberAway { node })
-        } else {
-            let timeout = self.core.options().election_timeout_max;
-            let mut members = self.catch_up_samples(now).map(|(member, _)| member);
-            let (_, node) = members.find(|member| context.catch_up.falls_behind(member, timeout))?;
+        } else if let Some(node) = self.member_falling_behind(context) {
             Some(HealthProblem::FallsBehind { node })
+        } else if self.snapshots.quota_bytes(&self.machine) > context.setup.limits.group_bytes {
+            // This comes last, because a restore may replace such a group. It must not hide a fault that the new group would meet too.
+            Some(HealthProblem::OverQuota)
+        } else {
+            None
         }
+    }
+
+    fn member_falling_behind(&self, context: &DriverContext) -> Option<NodeId> {
+        let timeout = self.core.options().election_timeout_max;
+        let mut members = self.catch_up_samples(context.now).map(|(member, _)| member);
+        members.find(|member| context.catch_up.falls_behind(member, timeout)).map(|(_, node)| node)
     }
 
     /// On a leader: the followers that respond, and lack entries.
