@@ -253,7 +253,13 @@ impl Query for table::Status {
     }
 
     async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
-        client.status().await
+        let mut status = client.status().await?;
+        // The log measures the free space only when it writes. An idle node would not notice that another program has filled its disk, and
+        // a restore would then delete a group whose new replica has no space there.
+        let log = client.setup.log.clone();
+        let has_space = client.setup.host.blocking(move || log.has_space_for_stream(1, 0, 0)).await;
+        status.is_full |= has_space.is_ok_and(|has_space| !has_space);
+        Ok(status)
     }
 }
 
