@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub const PAYMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum rows in one page.
 pub const PAGE_ROWS_MAX: usize = 100;
+/// Maximum lines of an order. With [`EXPIRIES_MAX`], this limits the work of `wake`.
+const LINES_MAX: usize = 100;
 /// Maximum orders that expire in one call of `wake`. The node calls it again for the rest.
 const EXPIRIES_MAX: usize = 100;
 
@@ -89,11 +91,15 @@ pub enum Command {
     },
     /// Marks an unpaid order as paid.
     Pay(Id),
+    /// Deletes a paid or expired order.
+    Delete(Id),
 }
 
 /// The reason why a command has changed nothing.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub enum Refusal {
+    /// The order has no lines, more than 100, or a line without items.
+    InvalidLines,
     /// No product has this SKU.
     UnknownProduct(String),
     /// The product with this SKU has too few available items.
@@ -102,6 +108,8 @@ pub enum Refusal {
     UnknownOrder,
     /// The order is paid or expired already.
     Closed(Status),
+    /// The order still reserves its items.
+    Unpaid,
     /// The tables have rejected the command, for example for a duplicate SKU.
     Rejected(Rejection),
 }
@@ -122,6 +130,7 @@ impl TableMachine for Shop {
             }
             Command::Place { customer, lines } => place(tx, customer, lines),
             Command::Pay(id) => pay(tx, id),
+            Command::Delete(id) => delete(tx, id),
         }
     }
 
@@ -129,8 +138,8 @@ impl TableMachine for Shop {
         Err(Refusal::Rejected(cause))
     }
 
-    fn frees_space(_: &Command) -> bool {
-        false
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Delete(_))
     }
 
     fn next_wake(view: &View) -> Result<Option<Time>, Error> {
@@ -147,6 +156,10 @@ impl TableMachine for Shop {
 }
 
 fn place(tx: &mut Transaction<Shop>, customer: String, lines: Vec<Line>) -> Result<Id, Abort<Refusal>> {
+    if !(1..=LINES_MAX).contains(&lines.len()) || lines.iter().any(|line| line.count == 0) {
+        return Err(Refusal::InvalidLines.into());
+    }
+
     // A refusal at a later line also undoes the reservations of the earlier lines.
     for Line { sku, count } in &lines {
         let (id, mut product) = tx.get(BY_SKU, sku)?.ok_or_else(|| Refusal::UnknownProduct(sku.clone()))?;
@@ -168,8 +181,22 @@ fn pay(tx: &mut Transaction<Shop>, id: Id) -> Result<Id, Abort<Refusal>> {
     if order.status != Status::Unpaid {
         return Err(Refusal::Closed(order.status).into());
     }
+    // A timer can be late, for example after an outage in which many orders have become due.
+    if order.expires <= tx.now() {
+        return Err(Refusal::Closed(Status::Expired).into());
+    }
 
     save_order(tx, id, Order { status: Status::Paid, ..order })?;
+    Ok(id)
+}
+
+fn delete(tx: &mut Transaction<Shop>, id: Id) -> Result<Id, Abort<Refusal>> {
+    let order = tx.get(ORDERS, &id)?.ok_or(Refusal::UnknownOrder)?;
+    if order.status == Status::Unpaid {
+        return Err(Refusal::Unpaid.into());
+    }
+
+    tx.delete(ORDERS, &id)?;
     Ok(id)
 }
 

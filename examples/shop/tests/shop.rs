@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a failed helper fails its test")]
 
 use quorate_node::Disk;
+use quorate_node::fleet::{GroupError, Limits};
 use quorate_node::testing::{Program, TestCluster};
 use quorate_tables::{Cursor, Page, Rejection, Tables};
 use shop::{
@@ -101,4 +102,56 @@ fn a_sku_is_unique_within_its_group() {
     assert_eq!(cluster.group(1).read(stock).unwrap(), [10]);
     assert_eq!(cluster.group(2).read(stock).unwrap(), [20]);
     cluster.settle_by(stock).unwrap();
+}
+
+#[test]
+fn an_overdue_order_cannot_be_paid_before_its_timer_runs() {
+    let mut cluster = open_shop();
+    cluster.propose(add("rice", 1000)).unwrap().unwrap();
+    let mut last = 0;
+    for _ in 0..10 {
+        let commands = Vec::from_iter((0..100).map(|_| place("ann", &[("rice", 1)])));
+        let responses = cluster.run(1, async |node| node.propose_many(commands).await);
+        last = responses.into_iter().map(|response| response.unwrap().unwrap()).max().unwrap();
+    }
+
+    for id in cluster.ids() {
+        cluster.fail_power(id);
+    }
+    cluster.pass(10 * PAYMENT_TIMEOUT);
+    cluster.repair();
+
+    // The first event shows that the cluster's time has passed the outage. `wake` needs ten calls to reach the last order.
+    let response = cluster.run(1, async |node| {
+        let events = node.subscribe(|tables| tables.feed(), last).next().await.unwrap();
+        assert_eq!(events.first().map(|(_, (_, status))| *status), Some(Status::Expired));
+        node.propose(Command::Pay(last)).await.unwrap()
+    });
+    assert_eq!(response, Err(Refusal::Closed(Status::Expired)));
+}
+
+#[test]
+fn an_order_without_items_or_with_too_many_lines_is_refused() {
+    let mut cluster = open_shop();
+    for lines in [&[][..], &[("milk", 1), ("tea", 0)], &[("tea", 1); 101]] {
+        assert_eq!(cluster.propose(place("ann", lines)).unwrap(), Err(Refusal::InvalidLines));
+    }
+}
+
+#[test]
+fn a_shop_over_its_quota_deletes_closed_orders_and_goes_on() {
+    let mut limits = Limits::default();
+    limits.group_bytes = 50_000;
+    let mut cluster =
+        TestCluster::start(7, 1, Program::fleet_on_disk([1], Tables::<Shop>::open).limits(limits));
+    let mut propose = |command| cluster.group(1).propose(command);
+    propose(add("tea", 10)).unwrap().unwrap();
+    let paid = propose(place(&"a".repeat(20_000), &[("tea", 1)])).unwrap().unwrap();
+    propose(Command::Pay(paid)).unwrap().unwrap();
+    let unpaid = propose(place(&"b".repeat(10_000), &[("tea", 1)])).unwrap().unwrap();
+    assert!(matches!(propose(add("milk", 10)), Err(GroupError::OverQuota { .. })));
+
+    assert_eq!(propose(Command::Delete(unpaid)).unwrap(), Err(Refusal::Unpaid));
+    assert_eq!(propose(Command::Delete(paid)).unwrap(), Ok(paid));
+    propose(add("milk", 10)).unwrap().unwrap();
 }
