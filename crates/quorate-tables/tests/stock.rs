@@ -1,10 +1,11 @@
 //! A stock of items, in releases that add and remove indexes and a rewrite. The tests of `state.rs` use it too.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_tables::{
-    Abort, Index, Key, Readable, Rejection, Retention, Rewrite, Table, TableMachine, Transaction, Unique,
-    Upkeep, View, tables,
+    Abort, Error, Index, Key, Readable, Rejection, Retention, Rewrite, Table, TableMachine, Transaction,
+    Unique, Upkeep, View, tables,
 };
 use serde::{Deserialize, Serialize};
 
@@ -54,8 +55,15 @@ pub(crate) trait Release:
 /// Events that each release keeps.
 pub(crate) const EVENTS_KEPT: u64 = 100;
 
+/// A timer deletes the first [`EXPIRIES`] items with this tag.
+pub(crate) const PERISHABLE: u8 = 3;
+pub(crate) const EXPIRIES: usize = 2;
+
 macro_rules! release {
     ($module:ident, $version:expr, { $($declared:tt)* }, |$view:ident| $checks:expr) => {
+        release!($module, $version, Retention::Count(EVENTS_KEPT), { $($declared)* }, |$view| $checks);
+    };
+    ($module:ident, $version:expr, $retention:expr, { $($declared:tt)* }, |$view:ident| $checks:expr) => {
         pub(crate) mod $module {
             use super::*;
 
@@ -70,10 +78,11 @@ macro_rules! release {
             impl TableMachine for Stock {
                 type Command = Command;
                 type Response = Result<(), Refusal>;
-                /// The item that was taken.
+                /// The item that was taken, or has expired.
                 type Event = u64;
                 const SCHEMA_VERSION: u32 = $version;
-                const KEEP_EVENTS: Retention = Retention::Count(EVENTS_KEPT);
+                const KEEP_EVENTS: Retention = $retention;
+                const USES_TIME: bool = matches!(Self::KEEP_EVENTS, Retention::Time(_));
 
                 fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<(), Abort<Refusal>> {
                     apply(tx, command)
@@ -85,6 +94,10 @@ macro_rules! release {
 
                 fn frees_space(command: &Command) -> bool {
                     matches!(command, Command::Delete(_))
+                }
+
+                fn wake(tx: &mut Transaction<Self>) -> Result<(), Error> {
+                    wake(tx)
                 }
             }
 
@@ -145,6 +158,26 @@ release!(
     ]
 );
 
+// `v0` with other retentions.
+release!(
+    by_age,
+    0,
+    Retention::Time(Duration::from_secs(16)),
+    {
+        const BY_TAG: Index<u8> = ITEMS.index("by_tag", |_, item| item.tags.clone());
+    },
+    |view| [check_index(view, "by_tag", BY_TAG, |item| item.tags.clone())]
+);
+release!(
+    by_size,
+    0,
+    Retention::Bytes(32),
+    {
+        const BY_TAG: Index<u8> = ITEMS.index("by_tag", |_, item| item.tags.clone());
+    },
+    |view| [check_index(view, "by_tag", BY_TAG, |item| item.tags.clone())]
+);
+
 // Mistakes in the release after `v0`.
 release!(
     without_since,
@@ -201,6 +234,19 @@ fn apply(
     Ok(())
 }
 
+/// Keeps its effect after the removal of the index.
+fn wake(tx: &mut Transaction<impl TableMachine<Event = u64>>) -> Result<(), Error> {
+    let rows =
+        if tx.is_ready(v0::BY_TAG)? { tx.with_key(v0::BY_TAG, &PERISHABLE) } else { tx.all(v0::ITEMS) };
+    let expired = rows.filter(|row| row.as_ref().map_or(true, |(_, item)| item.tags.contains(&PERISHABLE)));
+    for row in expired.take(EXPIRIES) {
+        let (id, _) = row?;
+        tx.delete(v0::ITEMS, &id)?;
+        tx.emit(id);
+    }
+    Ok(())
+}
+
 fn add_slug(_: &u64, item: &mut Item) {
     item.slug.get_or_insert_with(|| item.sku.to_ascii_lowercase());
 }
@@ -216,6 +262,10 @@ where
     T: Readable<Key = u64, Value = Item> + Into<Upkeep>,
 {
     if !view.is_ready(index).unwrap() {
+        assert!(
+            view.all(index).count().is_err() || items(view).is_empty(),
+            "{name} is not ready, but can be read"
+        );
         return None;
     }
     let mut expected = BTreeMap::new();
@@ -239,6 +289,8 @@ fn check_slugs(view: &View, rewrite: Rewrite) -> Option<&'static str> {
     if !view.is_ready(rewrite).unwrap() {
         return None;
     }
-    assert!(items(view).values().all(|item| item.slug.is_some()));
+    for item in items(view).into_values() {
+        assert_eq!(item.slug, Some(item.sku.to_ascii_lowercase()), "the rewrite is ready");
+    }
     Some("slugs")
 }

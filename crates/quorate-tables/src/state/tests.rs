@@ -1,6 +1,7 @@
 //! Entries on real files, without a node. So a test chooses each mark and each step, and can put a command between any two rows.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod drawn_entries;
 #[path = "../../tests/stock.rs"]
 mod stock;
 
@@ -9,8 +10,6 @@ use std::time::Duration;
 
 use quorate_node::disk::{AppliedEntry, Mark};
 use quorate_node::events::FeedError;
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
 use self::stock::{Command, EVENTS_KEPT, Item, Items, Maker, Refusal, Release, item, items, v0, v1, v2};
@@ -25,43 +24,49 @@ struct Replica<M: TableMachine> {
     index: u64,
 }
 
+/// A command, a step, or else a timer.
+#[derive(Debug, Clone, Default)]
+struct Entry {
+    time: Time,
+    mark: Option<u32>,
+    command: Option<Command>,
+    step: Option<MigrationStep>,
+}
+
 impl<M: Release> Replica<M> {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         Self { tables: Tables::open(folder.path()).unwrap(), folder, index: 0 }
     }
 
-    fn apply(
-        &mut self,
-        mark: Option<u32>,
-        command: Option<Command>,
-        step: Option<MigrationStep>,
-    ) -> Option<M::Response> {
-        self.index += 1;
-        let entry = AppliedEntry {
-            index: self.index,
-            time: Time::default(),
-            mark: mark.map(|schema_version| Mark {
-                schema_version,
-                schema_digest: Tables::<M>::schema_digest(schema_version),
-            }),
-            migration_step: step,
-        };
-        let mut response = None;
+    /// Applies one batch.
+    fn apply(&mut self, entries: Vec<Entry>) -> Vec<Option<M::Response>> {
+        let mut responses = Vec::new();
         let run = |apply: ApplyEntry<'_, M>| {
-            response = apply(entry, command)?;
+            for Entry { time, mark, command, step } in entries {
+                self.index += 1;
+                let mark = mark.map(|schema_version| Mark {
+                    schema_version,
+                    schema_digest: Tables::<M>::schema_digest(schema_version),
+                });
+                responses.push(apply(
+                    AppliedEntry { index: self.index, time, mark, migration_step: step },
+                    command,
+                )?);
+            }
             Ok(Vec::new())
         };
         self.tables.transact(run).unwrap();
-        response
+        responses
     }
 
     fn run(&mut self, mark: Option<u32>, command: Command) -> M::Response {
-        self.apply(mark, Some(command), None).unwrap()
+        self.apply(vec![Entry { mark, command: Some(command), ..Entry::default() }]).remove(0).unwrap()
     }
 
     fn step(&mut self, version: u32, rows: u32) {
-        self.apply(Some(version), None, Some(MigrationStep { rows, frees_space: false }));
+        let step = Some(MigrationStep { rows, frees_space: false });
+        self.apply(vec![Entry { mark: Some(version), step, ..Entry::default() }]);
     }
 
     /// Writes steps as a leader does.
@@ -124,105 +129,6 @@ fn with_items(skus: &[&str]) -> Replica<v0::Stock> {
         replica.run(Some(0), put(id, sku, &[id as u8 % 2, 7])).unwrap();
     }
     replica
-}
-
-fn draw(random: &mut StdRng) -> Command {
-    let id = |random: &mut StdRng| random.random_range(0..24);
-    match random.random_range(0..5) {
-        0 => Command::Delete(id(random)),
-        1 => Command::Take(vec![id(random), id(random)]),
-        _ => {
-            let drawn = (0..random.random_range(1..3)).map(|_| {
-                let tags = Vec::from_iter((0..random.random_range(0..4)).map(|_| random.random_range(0..4)));
-                (
-                    id(random),
-                    item(format!("S{}", random.random_range(0..90)), &tags, random.random_range(0..3)),
-                )
-            });
-            Command::Put(drawn.collect())
-        }
-    }
-}
-
-/// The rows without what a rewrite adds to them.
-fn without_slugs(mut items: Items) -> Items {
-    items.values_mut().for_each(|item| item.slug = None);
-    items
-}
-
-/// The effect of a command that was accepted.
-fn apply_to_model(model: &mut Items, command: Command) {
-    match command {
-        Command::Put(items) => model.extend(items),
-        Command::Delete(id) => drop(model.remove(&id)),
-        Command::Take(ids) => ids.iter().for_each(|id| model.get_mut(id).unwrap().count -= 1),
-    }
-}
-
-/// Draws commands and short steps for two members. A snapshot of the first member often replaces the second. The first one keeps its
-/// tree, so its rows and the entries of its indexes pass through merges and restarts.
-fn run_drawn<M: Release>(random: &mut StdRng, mut first: Replica<M>, entries: u32) -> Replica<M> {
-    let mut second = first.copy::<M>();
-    let mut model = without_slugs(first.items());
-    for _ in 0..entries {
-        // A node that lags marks its commands with an older version.
-        let version = random.random_range(0..=M::SCHEMA_VERSION);
-        if random.random_bool(0.3) {
-            let rows = random.random_range(0..4);
-            first.step(version, rows);
-            second.step(version, rows);
-        } else {
-            let command = draw(random);
-            let before = (first.digest(), first.tables.view().in_force().unwrap().version);
-            let response = first.run(Some(version), command.clone());
-            assert_eq!(second.run(Some(version), command.clone()), response);
-            if response.is_ok() {
-                apply_to_model(&mut model, command);
-            }
-            if response.is_err() && version <= before.1 {
-                assert_eq!(first.digest(), before.0, "{response:?} changes nothing");
-            }
-        }
-
-        assert_eq!(without_slugs(first.items()), model);
-        assert_eq!(first.digest(), second.digest());
-        assert_eq!(M::check(&first.tables.view()), M::check(&second.tables.view()));
-        match random.random_range(0..24) {
-            0 | 1 => second = first.copy(),
-            2 => first = first.restart(),
-            3..6 => first.tables.database.merge_early(),
-            _ => {}
-        }
-    }
-    first
-}
-
-/// With `SEED`, which `.ci/full tables` draws, it runs more seeds from that one on.
-#[test]
-fn indexes_follow_from_the_rows_after_drawn_entries() {
-    let first = std::env::var("SEED").map(|seed| seed.parse::<u64>().unwrap());
-    for seed in first.map_or(0..4, |first| first..first + 100) {
-        println!("SEED={seed}");
-        let random = &mut StdRng::seed_from_u64(seed);
-        let lengths = [30, random.random_range(0..100), 60];
-        let replica = run_drawn(random, Replica::<v0::Stock>::new(), lengths[0]);
-        let replica = run_drawn(random, replica.restart::<v1::Stock>(), lengths[1]);
-        let mut replica = run_drawn(random, replica.restart::<v2::Stock>(), lengths[2]);
-
-        while replica.migrate().is_some() {
-            let items = replica.items();
-            let is_duplicate = |(id, item): &(&u64, &stock::Item)| {
-                items.range(..**id).any(|(_, other)| other.sku == item.sku)
-            };
-            let (id, _) = items.iter().find(is_duplicate).expect("only a duplicate fails a migration");
-            replica.run(Some(2), Command::Delete(*id)).unwrap();
-        }
-        assert_eq!(v2::Stock::check(&replica.tables.view()), ["by_sku", "slugs", "sold_out"]);
-        assert_eq!(replica.entries_of("by_tag"), 0);
-        // The tree numbers its files from 0, and only a merge deletes one.
-        replica.tables.database.merge_early();
-        assert!(!replica.folder.path().join("tables/0").exists(), "no files were merged");
-    }
 }
 
 #[test]
