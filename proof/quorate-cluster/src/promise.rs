@@ -116,7 +116,7 @@ pub(crate) enum Promise {
     /// Fleet: a read by a quorum or a lease lacks a command that any replica had applied when the read began.
     Linearizable,
     /// Tables: 300 s after the last fault, and although the duplicates are removed, a replica has not filled a new index, finished a
-    /// rewrite, or removed an old index.
+    /// rewrite, or removed an old index. Or a replica cannot read its progress.
     Migrates,
     /// Fleet: a move does not end although its new nodes are healthy and no partial partition separates its nodes from a leader, the
     /// preferred voter does not lead after the leader's back-off, or the removal of a node is refused although spare nodes exist.
@@ -159,6 +159,9 @@ pub(crate) enum Promise {
     /// calm cluster.
     ///
     /// Fleet on disk: a state from a backup gets no call of `restored`.
+    ///
+    /// Tables: a restore fails in a calm fleet, or gives a state from before or after its backup; or a timer fires while it is held, or not
+    /// after its release.
     Restores,
     /// Servers and services: a fit cluster writes to its log although nothing is due.
     ///
@@ -184,6 +187,8 @@ pub(crate) enum Promise {
     /// Fleet: a group with a fit majority accepts no command, although its leader may be cut off, hang or have panicked.
     ///
     /// Clocks: no leader is elected after a restart of all nodes.
+    ///
+    /// Tables: a group accepts no command after the upgrades, although the faults are repaired.
     Serves,
     /// Fleet: a wrong skip is accepted, or a right one fails without a fault; a running node ignores an acknowledged skip; or a replica
     /// still stops after two restarts.

@@ -6,6 +6,7 @@ mod application;
 mod members;
 mod model;
 mod reads;
+mod restores;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,7 +37,11 @@ pub(crate) const FLOOR: &[(&str, u64)] = &[
     ("events received", 200),
     ("subscribers behind the retention", 1),
     ("snapshots installed", 1),
+    ("timers fired", 10),
+    (REPLICAS_CHECKED, 60),
 ];
+
+const REPLICAS_CHECKED: &str = "replicas checked at the end";
 
 /// Number of acts after the start, and after each upgrade of a member.
 const ACTS_PER_PHASE: u64 = 8;
@@ -59,9 +64,6 @@ const PADDING_BYTES: usize = 500_000;
 /// Time in which the nodes notice that their logs have grown, and purge them.
 const PURGE_TIME: Duration = Duration::from_secs(20);
 
-/// Time for which a client waits for the steps of a migration.
-const INTERLEAVE_TIME: Duration = Duration::from_secs(5);
-
 /// Time for which a subscriber stays on one member.
 const SUBSCRIPTION_TIME: Duration = Duration::from_secs(40);
 
@@ -72,6 +74,8 @@ const RECOVERY_STEP: Duration = Duration::from_secs(10);
 /// One drawn sequence.
 struct Sequence<K: Kind> {
     cluster: MixedCluster<K>,
+    /// The groups of the kind, and in the end a restored copy.
+    groups: Vec<GroupId>,
     rng: SeededRng,
     members: BTreeMap<NodeId, MemberState>,
     /// The release that new members get.
@@ -101,17 +105,25 @@ enum Fault {
 }
 
 pub(crate) fn simulate_one_group(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
-    simulate::<OneGroup>(run, tally)
+    simulate(run, tally, Sequence::<OneGroup>::play)
 }
 
 pub(crate) fn simulate_fleet(run: &Run, tally: &mut Tally) -> Result<(), Trouble> {
-    simulate::<ManyGroups>(run, tally)
+    simulate::<ManyGroups>(run, tally, |sequence| {
+        sequence.play()?;
+        sequence.play_restores()
+    })
 }
 
-fn simulate<K: Kind>(Run { seed, .. }: &Run, tally: &mut Tally) -> Result<(), Trouble> {
+fn simulate<K: Kind>(
+    Run { seed, .. }: &Run,
+    tally: &mut Tally,
+    play: fn(&mut Sequence<K>) -> Verdict,
+) -> Result<(), Trouble> {
     let mut rng = SeededRng(*seed);
     let mut sequence = Sequence::<K> {
         cluster: MixedCluster::start(*seed, 3),
+        groups: K::GROUPS.to_vec(),
         has_long_texts: rng.chance(1, 3),
         rng,
         members: (1..=3).map(|id| (id, MemberState { release: 0, fault: None })).collect(),
@@ -122,7 +134,7 @@ fn simulate<K: Kind>(Run { seed, .. }: &Run, tally: &mut Tally) -> Result<(), Tr
         acts: Vec::new(),
     };
     // A test cluster reports its failures by panicking.
-    let played = catch_unwind(AssertUnwindSafe(|| sequence.play())).unwrap_or_else(|panic| {
+    let played = catch_unwind(AssertUnwindSafe(|| play(&mut sequence))).unwrap_or_else(|panic| {
         broken(Promise::Runs, panic.downcast_ref::<String>().map_or("a panic", String::as_str))
     });
     model::record(played);
@@ -144,6 +156,8 @@ fn simulate<K: Kind>(Run { seed, .. }: &Run, tally: &mut Tally) -> Result<(), Tr
 impl<K: Kind> Sequence<K> {
     fn play(&mut self) -> Verdict {
         self.fill();
+        self.back_up();
+        self.await_jobs();
         self.play_phase()?;
         let releases =
             if self.rng.chance(1, 5) { NEWEST_RELEASE..=NEWEST_RELEASE } else { 1..=NEWEST_RELEASE };
@@ -158,10 +172,16 @@ impl<K: Kind> Sequence<K> {
 
         self.repair()?;
         self.await_jobs();
+        self.check_end()
+    }
+
+    /// What must hold without faults, once all members have the newest release.
+    fn check_end(&mut self) -> Verdict {
         self.await_migrations()?;
+        self.commit_last_commands();
         self.check_replicas()?;
         self.verify();
-        Ok(())
+        self.pass(Duration::ZERO)
     }
 
     /// Gives each group its first rows. Some of them have the same code.
@@ -186,6 +206,7 @@ impl<K: Kind> Sequence<K> {
                 9..11 => self.snapshot_or_move(group),
                 11..13 => self.remove_duplicates(group),
                 13 if self.rng.chance(1, 2) => self.outrun(group)?,
+                14 => self.back_up(),
                 _ => {}
             }
             self.start_clients();
@@ -250,11 +271,7 @@ impl<K: Kind> Sequence<K> {
             self.cluster.get().free_disk(id);
             self.inject(id, stop);
         }
-        self.restart(id, self.release)?;
-        if self.members.values().all(|member| member.release == self.release) {
-            self.propose_between_steps();
-        }
-        Ok(())
+        self.restart(id, self.release)
     }
 
     fn restart(&mut self, id: NodeId, release: u32) -> Verdict {
@@ -354,33 +371,6 @@ impl<K: Kind> Sequence<K> {
         });
     }
 
-    /// Proposes a command whenever a migration has advanced. Its steps are only 10 ms apart, so other commands rarely fall between two.
-    fn propose_between_steps(&mut self) {
-        let group = 0;
-        let Some(id) = self.pick_member(MemberState::runs).filter(|_| self.has_long_texts) else { return };
-        let commands = Vec::from_iter((0..8).map(|_| self.draw_command(group)));
-        let interleave = async move |member: Box<dyn Member>| {
-            let mut seen = None;
-            for command in commands {
-                loop {
-                    let migration = member.replica(group).await.and_then(|replica| replica.migration);
-                    let is_running =
-                        migration.as_ref().is_some_and(|migration| migration.step_version == Some(0));
-                    if is_running && migration != seen {
-                        seen = migration;
-                        break;
-                    }
-                    sleep(Duration::from_millis(5)).await;
-                }
-                propose(&*member, group, command).await?;
-            }
-            Ok(())
-        };
-        self.spawn(id, async move |member| {
-            timeout(INTERLEAVE_TIME, interleave(member)).await.unwrap_or(Ok(()))
-        });
-    }
-
     fn audit(&mut self, id: NodeId, group: GroupId) {
         let delay = Duration::from_millis(self.rng.below(100));
         self.spawn(id, async move |member| {
@@ -421,7 +411,7 @@ impl<K: Kind> Sequence<K> {
         });
         self.spawn(id, async move |member| {
             let followed = timeout(SUBSCRIPTION_TIME, follow(&*member, group, after, u64::MAX)).await;
-            followed.unwrap_or(Ok(()))
+            followed.map_or(Ok(()), |reached| reached.map(drop))
         });
     }
 
@@ -429,7 +419,7 @@ impl<K: Kind> Sequence<K> {
     fn await_migrations(&mut self) -> Verdict {
         let deadline = self.cluster.get().elapsed() + RECOVERY_MAX;
         loop {
-            K::GROUPS.iter().for_each(|group| self.remove_duplicates(*group));
+            self.groups.clone().into_iter().for_each(|group| self.remove_duplicates(group));
             self.pass(RECOVERY_STEP)?;
 
             let unfinished = Arc::new(Mutex::new(Vec::new()));
@@ -456,6 +446,25 @@ impl<K: Kind> Sequence<K> {
         }
     }
 
+    /// Each group must accept a command again. The row has no unique keys, so the model allows no refusal.
+    fn commit_last_commands(&mut self) {
+        for group in self.groups.clone() {
+            let item = Item { serial: None, codes: Vec::new(), ..self.draw_item(group) };
+            let attempts = 0..RECOVERY_MAX.as_secs() / RECOVERY_STEP.as_secs();
+            let commands = Vec::from_iter(attempts.map(|_| self.command(vec![Change::Put(0, item.clone())])));
+            self.spawn(1, async move |member| {
+                for command in commands {
+                    if propose(&*member, group, command).await? {
+                        return Ok(());
+                    }
+                    sleep(RECOVERY_STEP).await;
+                }
+                fail!(Serves, "group {group} accepts no command for {RECOVERY_MAX:?}")
+            });
+        }
+        self.await_jobs();
+    }
+
     /// Each replica must have the last command, the indexes of the newest release, and the newest events.
     fn check_replicas(&mut self) -> Verdict {
         let settled = self.cluster.get().settle_by(|tables| {
@@ -464,10 +473,12 @@ impl<K: Kind> Sequence<K> {
         });
         settled.or_else(|failure| broken::<_, Violation>(Promise::Agree, failure))?;
 
+        let count_checked = || model::with(|model| model.tally.count(REPLICAS_CHECKED));
+        let checked_before = count_checked();
         for (id, group) in self.all_replicas() {
             let (last, after) = model::with_group(group, |group| {
                 let oldest = group.events.iter().nth_back(EVENTS_KEPT as usize / 2).or(group.events.first());
-                (group.newest().0, oldest.map_or(0, |(index, _)| *index))
+                (group.newest().0, oldest.map_or(0, |(index, _)| index - 1))
             });
             self.spawn(id, async move |member| {
                 if let [first, ..] = &member.divergences()[..] {
@@ -482,18 +493,26 @@ impl<K: Kind> Sequence<K> {
                     fail!(Migrates, "all migrations have ended, and the replica is {audit:?}");
                 }
 
-                model::count("replicas checked at the end");
                 let followed = timeout(RECOVERY_MAX, follow(&*member, group, after, last)).await;
-                followed.unwrap_or_else(|_| fail!(Watches, "the events up to index {last} do not arrive"))
+                if followed.ok().transpose()?.is_none_or(|reached| reached < last) {
+                    fail!(Watches, "the events of group {group} up to index {last} do not arrive");
+                }
+                model::count(REPLICAS_CHECKED);
+                Ok(())
             });
         }
         self.await_jobs();
+
+        let checked = count_checked() - checked_before;
+        if checked < 3 * self.groups.len() as u64 {
+            fail!(Agree, "only {checked} replicas of the groups {:?} can be read", self.groups);
+        }
         Ok(())
     }
 
     /// The digests also cover what no read shows, such as the progress of the indexes.
     fn verify(&mut self) {
-        for &group in K::GROUPS {
+        for group in self.groups.clone() {
             self.spawn(1, async move |member| {
                 let verdicts = member.verify(group).await.map(|verification| verification.members);
                 let agreeing = verdicts.iter().flatten().filter(|(_, verdict)| **verdict == Agrees).count();
@@ -571,7 +590,7 @@ impl<K: Kind> Sequence<K> {
 
     /// Each member with each group, although a member of a fleet may have no replica of it.
     fn all_replicas(&self) -> Vec<(NodeId, GroupId)> {
-        self.members.keys().flat_map(|id| K::GROUPS.iter().map(|group| (*id, *group))).collect()
+        self.members.keys().flat_map(|id| self.groups.iter().map(|group| (*id, *group))).collect()
     }
 
     fn pick_member(&mut self, is_wanted: impl Fn(&MemberState) -> bool) -> Option<NodeId> {
@@ -602,13 +621,13 @@ async fn propose(member: &dyn Member, group: GroupId, command: Command) -> Resul
     Ok(true)
 }
 
-/// Checks the events after one index, until the index `last`, or until the member ends the subscription.
-async fn follow(member: &dyn Member, group: GroupId, mut after: u64, last: u64) -> Verdict {
-    let Some(mut subscription) = member.subscribe(group, after).await else { return Ok(()) };
+/// Checks the events after one index, until the index `last`, or until the member ends the subscription. Returns the index that it has reached.
+async fn follow(member: &dyn Member, group: GroupId, mut after: u64, last: u64) -> Result<u64, Violation> {
+    let Some(mut subscription) = member.subscribe(group, after).await else { return Ok(after) };
     while after < last {
         let Some(position) = reads::next_events(group, &mut subscription, after).await? else { break };
         after = position;
         model::with_group(group, |group| group.consumed = group.consumed.max(position));
     }
-    Ok(())
+    Ok(after)
 }

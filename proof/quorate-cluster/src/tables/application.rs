@@ -1,9 +1,12 @@
 //! The application of the workload [`tables`](crate::tables), in three releases. Each replica reports its commands to the model.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
+use quorate_node::Time;
 use quorate_tables::{
-    Abort, Index, Rejection, Retention, Rewrite, Table, TableMachine, Transaction, Unique, tables,
+    Abort, Error, Index, Rejection, Retention, Rewrite, Table, TableMachine, Transaction, Unique, View,
+    tables,
 };
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +14,9 @@ use super::model::{self, Applied};
 
 /// Number of events that each member must keep.
 pub(super) const EVENTS_KEPT: u64 = 150;
+
+/// Time after the last accepted command at which the timer of a group fires.
+pub(super) const TIMER_DELAY: Duration = Duration::from_secs(30);
 
 /// The part of a row that the model has.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -81,6 +87,9 @@ macro_rules! release {
                 /// The log index of the last accepted command. It tells which rows of the model a view must have.
                 pub(in crate::tables) const LAST: Table<u8, u64> = Table::new("last");
                 pub(in crate::tables) const BY_SERIAL: Unique<u32> = ITEMS.unique("by_serial", |_, row| row.item.serial);
+                /// Has one row, from an accepted command until its timer fires.
+                pub(in crate::tables) const TIMERS: Table<u8, Time> = Table::new("timers");
+                const BY_DUE: Index<Time> = TIMERS.index("by_due", |_, due| [*due]);
                 $($declared)*
             }
 
@@ -90,6 +99,7 @@ macro_rules! release {
                 type Event = Event;
                 const SCHEMA_VERSION: u32 = $version;
                 const KEEP_EVENTS: Retention = Retention::Count(EVENTS_KEPT);
+                const USES_TIME: bool = true;
 
                 fn apply(tx: &mut Transaction<Self>, command: Command) -> Result<(), Abort<Refusal>> {
                     apply(tx, command)
@@ -101,6 +111,18 @@ macro_rules! release {
 
                 fn frees_space(command: &Command) -> bool {
                     command.changes.iter().all(|change| matches!(change, Change::Delete(_)))
+                }
+
+                fn next_wake(view: &View) -> Result<Option<Time>, Error> {
+                    Ok(view.first(BY_DUE)?.map(|(_, due)| due))
+                }
+
+                fn wake(tx: &mut Transaction<Self>) -> Result<(), Error> {
+                    for timer in tx.range(BY_DUE, ..=tx.now()) {
+                        tx.delete(TIMERS, &timer?.0)?;
+                        model::report_wake(tx.group());
+                    }
+                    Ok(())
                 }
             }
 
@@ -137,19 +159,17 @@ fn add_label(id: &u64, row: &mut Row) {
 }
 
 fn apply<R: Release>(tx: &mut Transaction<R>, command: Command) -> Result<(), Abort<Refusal>> {
-    let has_upkeep = R::SCHEMA_VERSION > 0;
-    let has_labels = tx.first(v2::ITEMS)?.is_some_and(|(_, row)| row.label.is_some());
     let mut applied = Applied {
         group: tx.group(),
         index: tx.index(),
         command: Command { padding: String::new(), ..command.clone() },
-        are_codes_unique: has_upkeep && tx.is_ready(v2::BY_CODE)?,
-        is_amid_rewrite: has_upkeep && has_labels && !tx.is_ready(v2::LABELS)?,
+        are_codes_unique: R::SCHEMA_VERSION > 0 && tx.is_ready(v2::BY_CODE)?,
         changes_done: 0,
         response: Ok(()),
     };
 
     tx.put(v2::LAST, 0, tx.index())?;
+    tx.put(v2::TIMERS, 0, tx.now() + TIMER_DELAY)?;
     for (position, change) in command.changes.into_iter().enumerate() {
         tx.emit((command.id, position));
         let Err(abort) = apply_change(tx, change) else {

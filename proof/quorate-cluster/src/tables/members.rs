@@ -12,6 +12,8 @@ use quorate_node::{Builder, Disk, DiskStateMachine, Node, NodeId, StartError};
 use quorate_tables::{Tables, View};
 
 use super::application::{Command, Event, Release, Response, v0, v1, v2};
+use super::model;
+use crate::promise::{Promise, broken};
 
 /// Size of the log at which a snapshot is due, in bytes. A member that was away for some commands then needs a snapshot.
 const LOG_BYTES: u64 = 2000;
@@ -47,6 +49,9 @@ pub(super) trait Member: Send + Sync {
 
     /// Takes a snapshot of the one group, or moves a group of a fleet to these voters.
     fn snapshot_or_move(&self, group: GroupId, voters: Vec<NodeId>) -> BoxFuture<'_, Option<()>>;
+
+    /// Writes a backup of a fleet to this member's disk. A node with one group writes none.
+    fn back_up(&self, file: String) -> BoxFuture<'_, Option<()>>;
 
     /// Lets the replicas compare their states.
     fn verify(&self, group: GroupId) -> BoxFuture<'_, Option<Verification>>;
@@ -132,9 +137,13 @@ fn options(_: NodeId, builder: Builder) -> Builder {
     builder.log_bytes_min(LOG_BYTES).verify_every(Some(VERIFY_EVERY))
 }
 
-fn replica_of<R: Release>(state: &State<R>) -> Option<Replica> {
+fn replica_of<R: Release>(state: &State<R>) -> Replica {
     let tables: &Tables<R> = state;
-    Some(Replica { release: R::SCHEMA_VERSION, view: tables.view(), migration: tables.migration().ok()? })
+    let migration = tables.migration().unwrap_or_else(|error| {
+        model::record(broken(Promise::Migrates, format!("the progress cannot be read: {error}")));
+        None
+    });
+    Replica { release: R::SCHEMA_VERSION, view: tables.view(), migration }
 }
 
 impl Kind for OneGroup {
@@ -173,7 +182,7 @@ impl<R: Release> Member for Node<State<R>> {
     }
 
     fn replica(&self, _: GroupId) -> BoxFuture<'_, Option<Replica>> {
-        Box::pin(async { self.read_stale(replica_of) })
+        Box::pin(async { Some(self.read_stale(replica_of)) })
     }
 
     fn subscribe(&self, _: GroupId, after: u64) -> BoxFuture<'_, Option<Subscription<Event>>> {
@@ -182,6 +191,10 @@ impl<R: Release> Member for Node<State<R>> {
 
     fn snapshot_or_move(&self, _: GroupId, _: Vec<NodeId>) -> BoxFuture<'_, Option<()>> {
         Box::pin(async { self.snapshot().await.ok().map(drop) })
+    }
+
+    fn back_up(&self, _: String) -> BoxFuture<'_, Option<()>> {
+        Box::pin(async { None })
     }
 
     fn verify(&self, _: GroupId) -> BoxFuture<'_, Option<Verification>> {
@@ -199,7 +212,7 @@ impl<R: Release> Member for Fleet<State<R>> {
     }
 
     fn replica(&self, group: GroupId) -> BoxFuture<'_, Option<Replica>> {
-        Box::pin(async move { self.group(group).read_stale(replica_of).await.ok()? })
+        Box::pin(async move { self.group(group).read_stale(replica_of).await.ok() })
     }
 
     fn subscribe(&self, group: GroupId, after: u64) -> BoxFuture<'_, Option<Subscription<Event>>> {
@@ -208,6 +221,10 @@ impl<R: Release> Member for Fleet<State<R>> {
 
     fn snapshot_or_move(&self, group: GroupId, voters: Vec<NodeId>) -> BoxFuture<'_, Option<()>> {
         Box::pin(async move { self.place(group, Placement::voters(voters)).await.ok() })
+    }
+
+    fn back_up(&self, file: String) -> BoxFuture<'_, Option<()>> {
+        Box::pin(async { self.backup_to(file).await.ok().map(drop) })
     }
 
     fn verify(&self, group: GroupId) -> BoxFuture<'_, Option<Verification>> {

@@ -11,7 +11,8 @@ use quorate_node::fleet::GroupId;
 use quorate_tables::Rejection;
 
 use super::application::{Change, Command, Event, Item, Refusal, Response};
-use crate::promise::{Verdict, Violation, fail};
+use super::restores::Backup;
+use crate::promise::{Promise, Verdict, Violation, broken, fail};
 use crate::simulation::events;
 
 pub(super) type Items = BTreeMap<u64, Item>;
@@ -20,6 +21,7 @@ pub(super) type Items = BTreeMap<u64, Item>;
 #[derive(Default)]
 pub(super) struct Model {
     groups: BTreeMap<GroupId, GroupModel>,
+    pub(super) backups: Vec<Backup>,
     pub(super) tally: Tally,
     /// The first one.
     pub(super) violation: Option<Violation>,
@@ -34,6 +36,9 @@ pub(super) struct GroupModel {
     pub(super) events: Vec<(u64, Event)>,
     /// The index up to which the consumer has the events.
     pub(super) consumed: u64,
+    /// The greatest index of an accepted command whose client has got the response.
+    pub(super) acknowledged: u64,
+    pub(super) holds_timers: bool,
 }
 
 /// A command as a replica has applied it.
@@ -44,8 +49,6 @@ pub(super) struct Applied {
     pub(super) command: Command,
     /// Whether `by_code` was ready.
     pub(super) are_codes_unique: bool,
-    /// Whether the rewrite had changed some rows, and not all.
-    pub(super) is_amid_rewrite: bool,
     /// Number of changes before the one that has ended the command.
     pub(super) changes_done: usize,
     pub(super) response: Response,
@@ -81,11 +84,16 @@ pub(super) fn report(applied: Applied) {
             Err(Refusal::OutOfStock) => "commands refused",
             Err(Refusal::Rejected(_)) => "duplicates rejected",
         });
-        if applied.is_amid_rewrite {
-            count("commands between two steps of a rewrite");
-        }
     }
     record(with_group(applied.group, |group| group.apply(applied)));
+}
+
+/// A replica calls this whenever it fires the timer.
+pub(super) fn report_wake(group: GroupId) {
+    count("timers fired");
+    if with_group(group, |group| group.holds_timers) {
+        record(broken(Promise::Restores, format!("group {group} fires a timer that is held")));
+    }
 }
 
 impl GroupModel {
@@ -94,10 +102,19 @@ impl GroupModel {
         self.history.last_key_value().map(|(index, items)| (*index, items.clone())).unwrap_or_default()
     }
 
-    pub(super) fn check_response(&self, id: u64, response: &Response) -> Verdict {
+    /// The model of a group that is restored with the rows after this index. A restore drops the events.
+    pub(super) fn restored_at(&self, index: u64) -> Self {
+        let history = self.history.range(..=index).map(|(index, items)| (*index, items.clone())).collect();
+        Self { history, ..Self::default() }
+    }
+
+    pub(super) fn check_response(&mut self, id: u64, response: &Response) -> Verdict {
         let applied = self.commands.values().find(|applied| applied.command.id == id);
-        if applied.is_none_or(|applied| applied.response != *response) {
+        let Some(applied) = applied.filter(|applied| applied.response == *response) else {
             fail!(Once, "a client gets {response:?} for command {id}, and the replicas have {applied:?}");
+        };
+        if response.is_ok() {
+            self.acknowledged = self.acknowledged.max(applied.index);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use quorate_check::rng::SeededRng;
 use quorate_node::events::{FeedError, Subscription};
 use quorate_node::fleet::GroupId;
-use quorate_tables::{Error, Rows, View};
+use quorate_tables::{Error, PAGE_BYTES_MAX, Rows, View};
 
 use super::application::{EVENTS_KEPT, Event, Item, Row, label_of, v2};
 use super::model;
@@ -23,6 +23,9 @@ pub(super) enum Order {
 }
 
 const ORDERS: [Order; 5] = [Order::Id, Order::Serial, Order::Tag, Order::Code, Order::Label];
+
+/// Upper bound for the size of a stored row without its text, in bytes.
+const ROW_OVERHEAD_BYTES: usize = 200;
 
 /// A row without the content of its text, which is too long for a report.
 #[derive(Clone, Debug, PartialEq)]
@@ -134,7 +137,7 @@ impl Pager {
         let order = rng.pick(&ORDERS).copied().unwrap_or(Order::Id);
         let start = rng.below(3) as u32;
         let end = if rng.chance(1, 2) { u32::MAX } else { start + rng.below(40) as u32 };
-        let limit = 1 + rng.below(12) as usize;
+        let limit = if rng.chance(1, 6) { 40 } else { 1 + rng.below(12) as usize };
         Self { order, keys: start..end, is_backward: rng.chance(1, 2), limit, cursor: None }
     }
 
@@ -149,8 +152,6 @@ impl Pager {
         if self.is_backward {
             expected.reverse();
         }
-        let has_more = expected.len() > self.limit;
-        expected.truncate(self.limit);
 
         let cursor = self.cursor.as_ref().map(|end| end.cursor.parse()).transpose();
         let cursor = cursor.map_err(|error| Violation(Promise::Pages, format!("{self:?}: {error}")))?;
@@ -158,10 +159,19 @@ impl Pager {
         let rows = if self.is_backward { rows.rev() } else { rows };
         let page = rows.page(cursor, self.limit).map_err(unreadable)?;
         let found = shortened(page.rows.into_iter().map(Ok)).map_err(unreadable)?;
+
+        let text_bytes = found.iter().map(|row| row.item.text_bytes).sum::<usize>();
+        let may_be_full = text_bytes + found.len() * ROW_OVERHEAD_BYTES >= PAGE_BYTES_MAX;
+        let length = if may_be_full { found.len().min(self.limit) } else { self.limit };
+        let has_more = expected.len() > length;
+        expected.truncate(length);
         if !found.iter().eq(expected.iter().map(|(_, row)| *row)) || page.next.is_some() != has_more {
             fail!(Pages, "{self:?} gets {found:?} and {:?}, instead of {expected:?}", page.next);
         }
 
+        if has_more && length < self.limit {
+            model::count("pages ended by their size");
+        }
         if self.cursor.is_some() {
             model::count("pages read from a cursor");
         }
