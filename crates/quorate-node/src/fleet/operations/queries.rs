@@ -102,6 +102,10 @@ impl Queries {
         self.query(node, table::Status).await
     }
 
+    pub(crate) async fn has_space_on(&self, node: NodeId) -> Result<bool, QueryError> {
+        self.query(node, table::HasSpace).await
+    }
+
     /// The groups whose replicas on a node have stopped. A status names only the first ones.
     pub(crate) async fn stopped_on(&self, node: NodeId) -> Result<Vec<GroupId>, QueryError> {
         self.query(node, table::Stopped).await
@@ -253,13 +257,22 @@ impl Query for table::Status {
     }
 
     async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
-        let mut status = client.status().await?;
-        // The log measures the free space only when it writes. An idle node would not notice that another program has filled its disk, and
-        // a restore would then delete a group whose new replica has no space there.
+        client.status().await
+    }
+}
+
+impl Query for table::HasSpace {
+    type Response = bool;
+
+    fn to_wire(self) -> FleetQuery {
+        FleetQuery::HasSpace
+    }
+
+    async fn answer(self, client: &TimedClient) -> Result<Self::Response, GroupError> {
         let log = client.setup.log.clone();
-        let has_space = client.setup.host.blocking(move || log.has_space_for_stream(1, 0, 0)).await;
-        status.is_full |= has_space.is_ok_and(|has_space| !has_space);
-        Ok(status)
+        let has_space =
+            client.setup.host.blocking(move || log.has_space() && log.has_space_for_stream(1, 0, 0));
+        Ok(has_space.await.unwrap_or(false))
     }
 }
 

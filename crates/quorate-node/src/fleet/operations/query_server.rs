@@ -65,6 +65,7 @@ impl QueryServer {
 fn reads_state(query: FleetQuery) -> bool {
     match query {
         FleetQuery::Status
+        | FleetQuery::HasSpace
         | FleetQuery::Stopped
         | FleetQuery::Balance
         | FleetQuery::Availability
@@ -78,6 +79,7 @@ fn reads_state(query: FleetQuery) -> bool {
 async fn respond(client: &TimedClient, query: FleetQuery, stream: FrameStream) -> Result<(), QueryError> {
     match query {
         FleetQuery::Status => send(&stream, &table::Status.answer(client).await),
+        FleetQuery::HasSpace => send(&stream, &table::HasSpace.answer(client).await),
         FleetQuery::Stopped => send(&stream, &table::Stopped.answer(client).await),
         FleetQuery::Balance => send(&stream, &table::Balance.answer(client).await),
         FleetQuery::Availability => send(&stream, &table::Availability.answer(client).await),

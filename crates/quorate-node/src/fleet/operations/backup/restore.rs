@@ -385,13 +385,12 @@ impl Restorer {
         let mut last_index = 0;
         for (node, replica) in Surveys::new(&self.client).survey_group(group).await?.replicas {
             let status = replica.map_err(|cause| refusal(node, cause))?;
-            // An idle replica does not notice a full disk.
-            if self.queries.status_on(node).await.map_err(|error| refusal(node, error.to_string()))?.is_full {
-                return Err(refusal(node, "its disk is full".to_owned()));
-            }
             match status.illness {
                 None | Some(HealthProblem::OverQuota) => {}
                 Some(problem) => return Err(refusal(node, problem.to_string())),
+            }
+            if !self.queries.has_space_on(node).await.map_err(|error| refusal(node, error.to_string()))? {
+                return Err(refusal(node, "its disk is full".to_owned()));
             }
             last_index = last_index.max(status.last_index.unwrap_or(0));
         }

@@ -46,6 +46,7 @@ pub(crate) trait StateQuery {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FleetQuery {
     Status,
+    HasSpace,
     Stopped,
     Balance,
     Availability,
@@ -59,6 +60,10 @@ pub(crate) enum FleetQuery {
 
 /// The status of all replicas of a node.
 pub(crate) struct Status;
+
+/// Whether the disk of a node has space now. A status has only the log's last measurement, so that it never waits for the disk. The log
+/// measures only when it writes, so an idle node does not notice that another program has filled its disk.
+pub(crate) struct HasSpace;
 
 /// The groups whose replicas on a node have stopped.
 pub(crate) struct Stopped;
@@ -112,6 +117,7 @@ mod tests {
         let state = State { group: 7, is_stale: false, generation: 3 };
         for (query, json) in [
             (Status.to_wire(), r#""status""#),
+            (HasSpace.to_wire(), r#""has_space""#),
             (Stopped.to_wire(), r#""stopped""#),
             (Balance.to_wire(), r#""balance""#),
             (Availability.to_wire(), r#""availability""#),
