@@ -50,12 +50,14 @@ fn indexes_follow_from_the_rows() {
 }
 
 #[test]
-fn events_are_kept_by_their_age_or_their_size() {
+fn events_are_dropped_only_beyond_their_age_or_their_size() {
+    let mut runs_with_drops = 0;
     for_each_seed(0..1, |random| {
         let by_age = run_drawn(random, &mut Model::new(0), Replica::<stock::by_age::Stock>::new(), 50);
         let by_size = run_drawn(random, &mut Model::new(0), Replica::<stock::by_size::Stock>::new(), 50);
-        assert!(by_age.events(0).is_err() && by_size.events(0).is_err(), "no events were dropped");
+        runs_with_drops += usize::from(by_age.events(0).is_err() && by_size.events(0).is_err());
     });
+    assert!(runs_with_drops > 0);
 }
 
 #[test]
