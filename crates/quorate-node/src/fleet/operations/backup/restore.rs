@@ -375,6 +375,12 @@ impl Restorer {
     /// The last log index of a group that is to be replaced. Fails unless each replica runs and has space: the new group begins with one
     /// voter, and gets its others only together.
     async fn last_index_if_healthy(&self, group: GroupId) -> Result<u64, GroupError> {
+        // A member of 0.1.5 cannot tell whether it has space.
+        if self.client.inner().local.state().cluster_version() < ClusterVersion::V6 {
+            let cause = "a group can be replaced only from cluster version 6 on; complete the upgrade of this cluster first";
+            return Err(GroupError::Invalid { cause: cause.to_owned() });
+        }
+
         let refusal = |node: NodeId, cause: String| GroupError::Invalid {
             cause: format!(
                 "the group to replace is not healthy on node {node} ({cause}), and is unchanged. Repair that, or move the group to other \
