@@ -24,6 +24,15 @@ struct Sale {
 struct NewSale {
     price: f64,
     #[serde(default = "one")]
+    count: u8,
+    #[serde(default = "one")]
+    discount: u8,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct RenamedSale {
+    price: f64,
+    #[serde(default = "one")]
     discount: u8,
 }
 
@@ -63,10 +72,14 @@ async fn a_command_and_its_response_arrive_unchanged_or_are_refused() {
     assert_eq!(curl(&address, "POST /v1/admin/raise-version", &[], "").await.0, 200);
     assert_eq!(node.cluster_version(), 6);
 
-    let new = Client::<Till<NewSale>>::new([address.clone()], LONG);
-    let error = new.propose(&NewSale { price: 100.0, discount: 30 }).await.unwrap_err();
+    let renamed = Client::<Till<RenamedSale>>::new([address.clone()], LONG);
+    let error = renamed.propose(&RenamedSale { price: 100.0, discount: 1 }).await.unwrap_err();
     assert!(matches!(&error, ClientError::Refused(body) if body.error.contains("`discount`")), "{error}");
-    let priceless = NewSale { price: f64::INFINITY, discount: 1 };
+
+    let new = Client::<Till<NewSale>>::new([address.clone()], LONG);
+    let error = new.propose(&NewSale { price: 100.0, count: 1, discount: 30 }).await.unwrap_err();
+    assert!(matches!(&error, ClientError::Refused(body) if body.error.contains("`discount`")), "{error}");
+    let priceless = NewSale { price: f64::INFINITY, count: 1, discount: 1 };
     assert_eq!(new.propose(&priceless).await.unwrap().price, 0.0);
     assert_eq!(new.propose(&priceless).await, Ok(priceless));
 
