@@ -81,6 +81,17 @@ impl File {
         let inode = self.metadata()?.inode;
         Ok(metadata(path).is_ok_and(|named| named.inode == inode))
     }
+
+    /// The file of the operating system; `None` on a simulated host.
+    pub fn native(&self) -> Option<&std::fs::File> {
+        self.0.native()
+    }
+}
+
+impl From<std::fs::File> for File {
+    fn from(file: std::fs::File) -> Self {
+        Self(Arc::new(file))
+    }
 }
 
 impl StoredFile for File {

@@ -14,6 +14,7 @@ pub mod file_system;
 pub mod fs;
 pub mod locked;
 pub mod memory;
+pub mod new_file;
 pub mod probe;
 mod real;
 #[cfg(feature = "testing")]

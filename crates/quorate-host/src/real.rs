@@ -277,6 +277,10 @@ impl Handle for File {
     fn unlock(&self) {
         let _ = flock(self, FlockOperation::Unlock);
     }
+
+    fn native(&self) -> Option<&File> {
+        Some(self)
+    }
 }
 
 async fn bind(addr: &str) -> io::Result<TcpListener> {

@@ -79,4 +79,7 @@ pub(super) trait Handle: StoredFile + RefUnwindSafe {
     /// Takes an exclusive lock. Returns `false` if it is taken.
     fn try_lock(&self) -> io::Result<bool>;
     fn unlock(&self);
+    fn native(&self) -> Option<&std::fs::File> {
+        None
+    }
 }

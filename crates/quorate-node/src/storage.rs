@@ -28,6 +28,7 @@
 
 pub(crate) mod audit_files;
 pub(crate) mod backup_file;
+pub(crate) mod backup_location;
 pub(crate) mod conversion;
 pub(crate) mod disk_state_check;
 pub(crate) mod folders;

@@ -104,9 +104,8 @@ fn a_backup_replaces_files_and_neither_links_nor_pipes() {
     let [file, link, pipe] = ["file", "link", "pipe"].map(|name| dir.path().join(name));
     fs::write(&file, "old").unwrap();
     symlink(&file, &link).unwrap();
-    let unfinished = BackupFile::create(&link).unwrap();
-    assert!(dir.path().join("file.unfinished").exists(), "next to the file that will be replaced");
-    drop(unfinished);
+    drop(BackupFile::create(&link).unwrap());
+    assert!(link.is_symlink() && fs::read(&file).unwrap() == b"old");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     for other in [&pipe, dir.path()] {
         let error = BackupFile::create(other).unwrap_err().to_string();

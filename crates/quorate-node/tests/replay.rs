@@ -66,7 +66,7 @@ async fn a_state_on_disk_is_built_again_from_its_log_or_a_backup() {
     book::add(&node, numbered("pear", 3)).await;
     node.shutdown().await;
     let open = |folder: &Path| Book::open(folder, &Arc::default());
-    for (from, commands) in [(None, 5), (Some(backup.as_path()), 3)] {
+    for (from, commands) in [(None, 5), (Some(backup.into()), 3)] {
         let same = replay_on_disk(&dir, from, open).unwrap();
         assert_eq!(
             (same.verdict, same.commands, same.responses_compared),

@@ -13,7 +13,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::membership::ClusterId;
-use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
+use quorate_node::recovery::{BackupError, BackupInfo, BackupLocation, RecoverError, Recovered, Survivor};
 use quorate_node::sessions::RequestId;
 use quorate_node::{
     Builder, IdempotencyKey, Node, NodeId, ProposeError, ReadError, StartError, StateMachine as _,
@@ -123,7 +123,7 @@ impl Application for KeyValueApplication {
     fn restore(
         &self,
         place: StatePlace,
-        file: &Path,
+        file: BackupLocation,
         dir: &Path,
         id: NodeId,
     ) -> Result<(ClusterId, BackupInfo), BackupError> {
@@ -134,10 +134,10 @@ impl Application for KeyValueApplication {
         }
     }
 
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         let replay = match (StatePlace::of(dir), backup) {
             #[cfg(feature = "disk")]
-            (StatePlace::Disk, _) => {
+            (StatePlace::Disk, backup) => {
                 quorate_node::divergence::replay_on_disk(dir, backup, KeyValueOnDisk::open)
             }
             _ => quorate_node::divergence::replay(dir, KeyValue::default()),

@@ -10,7 +10,7 @@ use quorate_host::fs::File;
 use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::fleet::{Fleet, Restored};
 use quorate_node::membership::ClusterId;
-use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
+use quorate_node::recovery::{BackupError, BackupInfo, BackupLocation, RecoverError, Recovered, Survivor};
 use quorate_node::sessions::RequestId;
 use quorate_node::{Builder, Node, NodeId, StartError};
 
@@ -52,7 +52,7 @@ pub trait Application: Send + Sync + 'static {
     fn restore(
         &self,
         place: StatePlace,
-        file: &Path,
+        file: BackupLocation,
         dir: &Path,
         id: NodeId,
     ) -> Result<(ClusterId, BackupInfo), BackupError>;
@@ -61,7 +61,7 @@ pub trait Application: Send + Sync + 'static {
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
 
     /// As [`quorate_node::divergence::replay`], with a result for each state. There is a backup only for a state on disk. Blocks.
-    fn replay(&self, _dir: &Path, _backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, _dir: &Path, _backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         Err(ReplayError::Failed { cause: "this program does not implement `Application::replay`".to_owned() })
     }
 }

@@ -9,6 +9,7 @@ mod first_token;
 pub(crate) mod group;
 pub(crate) mod help;
 mod ignored;
+pub(crate) mod input_file;
 mod logger;
 pub mod output;
 pub(crate) mod parse;

@@ -127,12 +127,14 @@ pub mod cli {
     //! ```
 
     pub use crate::cli::admin::promote_when_ready;
-    pub use crate::cli::backup::download;
+    pub use crate::cli::backup::{download, download_unnamed};
     pub use crate::cli::exit::Exit;
     pub use crate::cli::files::{OutputFile, PRIVATE, no_copy, temporary};
     pub use crate::cli::help::TOOL;
+    pub use crate::cli::input_file::{InputError, InputFile, RereadableInput};
     pub use crate::cli::progress::{INTERVAL as PROGRESS_INTERVAL, ProgressLine};
     #[cfg(feature = "testing")]
     pub use crate::cli::simulated;
     pub use crate::cli::{Reach, finish, output, run};
+    pub use crate::paths::{PathError, path, path_or_stream};
 }

@@ -72,6 +72,8 @@ mod http;
 #[cfg(feature = "http")]
 mod path_prefix;
 #[cfg(feature = "http")]
+mod paths;
+#[cfg(feature = "http")]
 mod problems;
 #[cfg(feature = "http")]
 pub mod secret;

@@ -29,9 +29,9 @@ use crate::state::records::replicated_metadata::TimeAndMetadata;
 use crate::state::replicated::ReplicatedState;
 use crate::state::replicated::stores::StoreLocation;
 use crate::storage::backup_file::{
-    BackupError, BackupInfo, open, open_file, restore_time, restored_commands, time_and_date, type_record,
-    verify_opened,
+    BackupError, BackupInfo, open, restore_time, restored_commands, time_and_date, type_record, verify_opened,
 };
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::identity::DirectoryIdentity;
 use crate::storage::join_file::record_restored;
@@ -87,15 +87,14 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// # }
 /// ```
 pub fn restore<S: StateMachine>(
-    file: impl AsRef<Path>,
+    file: impl Into<BackupLocation>,
     dir: impl AsRef<Path>,
     id: NodeId,
     machine: S,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    let dir = dir.as_ref();
-    let (state, replicated, info, meta) =
-        load(file.as_ref(), open_file(file.as_ref())?, ApplicationState::new(machine))?;
-    let commands = restored_commands(file.as_ref(), &meta, &ProgramCommands::of::<S>(false, None))?;
+    let (file, dir) = (file.into(), dir.as_ref());
+    let (state, replicated, info, meta) = load(file.name(), file.open()?, ApplicationState::new(machine))?;
+    let commands = restored_commands(file.name(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let cluster_id = create_whole(dir, |dir| {
         let identity = DirectoryIdentity::open(dir, id, true)?;
@@ -124,11 +123,11 @@ pub fn restore<S: StateMachine>(
 ///
 /// As for [`restore`].
 pub fn read_backup<S: StateMachine>(
-    file: impl AsRef<Path>,
+    file: impl Into<BackupLocation>,
     machine: S,
 ) -> Result<(S, BackupInfo), BackupError> {
-    let (state, replicated, info, _) =
-        load(file.as_ref(), open_file(file.as_ref())?, ApplicationState::new(machine))?;
+    let file = file.into();
+    let (state, replicated, info, _) = load(file.name(), file.open()?, ApplicationState::new(machine))?;
     Ok((unshared(state, replicated)?, info))
 }
 
@@ -161,14 +160,15 @@ fn unshared<S: StateMachine>(
 ///
 /// As for [`restore`]. An error of `read` counts as damage.
 pub fn read_backup_with<T>(
-    file: impl AsRef<Path>,
+    file: impl Into<BackupLocation>,
     read: impl FnOnce(&mut dyn Read) -> io::Result<T>,
 ) -> Result<(T, BackupInfo), BackupError> {
-    let file = file.as_ref();
-    let (content, _, info) = open(file)?;
+    let file = file.into();
+    let (content, _, info) = open(&file)?;
     let content = &mut BufReader::new(content);
     let result = read_whole_header::<NodeConfig>(content).and_then(|_| read(content));
-    let damaged = |error: io::Error| BackupError::Damaged { file: file.to_owned(), cause: error.to_string() };
+    let damaged =
+        |error: io::Error| BackupError::Damaged { file: file.name().to_owned(), cause: error.to_string() };
     Ok((result.map_err(damaged)?, info))
 }
 
@@ -178,13 +178,13 @@ pub fn read_backup_with<T>(
 ///
 /// As for [`restore`].
 pub fn restore_on_disk<S: DiskStateMachine>(
-    file: impl AsRef<Path>,
+    file: impl Into<BackupLocation>,
     dir: impl AsRef<Path>,
     id: NodeId,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
     restore_state(
-        file.as_ref(),
+        &file.into(),
         dir.as_ref(),
         id,
         StoreOpener::new(open),
@@ -193,13 +193,14 @@ pub fn restore_on_disk<S: DiskStateMachine>(
 }
 
 fn restore_state(
-    file: &Path,
+    backup: &BackupLocation,
     dir: &Path,
     id: NodeId,
     opener: Arc<dyn UntypedStoreOpener>,
     program: &ProgramCommands,
 ) -> Result<(ClusterId, BackupInfo), BackupError> {
-    let (mut content, AppliedPosition { applied, .. }, info) = open(file)?;
+    let (mut content, AppliedPosition { applied, .. }, info) = open(backup)?;
+    let file = backup.name();
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;

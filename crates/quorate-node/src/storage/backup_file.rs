@@ -15,24 +15,21 @@ use thiserror::Error;
 use crate::api::error::{ReadError, StartError, StopReason, is_lack_of_space};
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::time::Time;
-use crate::atomic_files::{sync_parent, unfinished_name};
 use crate::state::application::stream::ViewStream;
 use crate::state::checks::command_types::ProgramCommands;
 use crate::state::checks::command_types::record::TypeRecord;
 use crate::state::records::header::read_header;
 use crate::state::records::raft_types::{AppliedPosition, NodeConfig};
 use crate::state::replicated::views::SerializedView;
+use crate::storage::backup_location::{BackupLocation, refuse_wrapped};
 use crate::storage::group_backup_file::{Verified, has_groups, verify};
 use crate::storage::time_file::TimeRecord;
 use quorate_host::HostDirectory;
-use quorate_host::fs::{self, File, OpenOptions};
-use quorate_host::locked::FileLock;
-
-/// Size of the data after which a backup is synced, in bytes. A log on the same disk would wait for more.
-const SYNC_EVERY: usize = 4 * 1024 * 1024;
+use quorate_host::fs::File;
+use quorate_host::new_file::NewFile;
 
 /// Number of bytes that are copied to a file at a time.
-const PIECE_BYTES: usize = 64 * 1024;
+pub(super) const PIECE_BYTES: usize = 64 * 1024;
 
 /// Maximum size of the record of command types in a backup, in bytes. The metadata are limited, so a larger one is left out.
 const TYPE_RECORD_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -96,10 +93,20 @@ pub enum BackupError {
         /// What is wrong with it.
         cause: String,
     },
+    /// The file is compressed or encrypted.
+    #[error("{} is {format}; read it through that program, as in `{command} FILE | COMMAND --from -`", file.display())]
+    Wrapped {
+        /// The file.
+        file: PathBuf,
+        /// What was done to it.
+        format: &'static str,
+        /// The command that undoes it.
+        command: &'static str,
+    },
     /// Another process is writing this backup.
     #[error("{} is being written by another process; wait for it, or give another name", file.display())]
     InUse {
-        /// The unfinished file.
+        /// The file.
         file: PathBuf,
     },
     /// The file cannot be read or written, or the data directory cannot be created.
@@ -191,13 +198,13 @@ impl Backup {
     /// # Errors
     ///
     /// Those of [`BackupFile`], and [`BackupError::Unreadable`].
-    pub fn write_to(mut self, file: impl AsRef<Path>) -> Result<BackupInfo, BackupError> {
-        let mut to = BackupFile::create(file.as_ref())?;
+    pub fn write_to(mut self, file: impl Into<BackupLocation>) -> Result<BackupInfo, BackupError> {
+        let mut to = BackupFile::create(file)?;
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             let read = self.read(&mut piece).map_err(|error| BackupError::unreadable(&error))?;
             let Some(bytes @ [_, ..]) = piece.get(..read) else { return to.finish() };
-            to.write_all(bytes).map_err(|error| BackupError::io("write", file.as_ref(), &error))?;
+            to.write_all(bytes).map_err(|error| unwritten(&to.name, &error))?;
         }
     }
 }
@@ -228,8 +235,9 @@ impl BackupInfo {
     /// # Errors
     ///
     /// [`BackupError::Damaged`] or [`BackupError::Io`]. [`BackupError::Incomplete`] for a [partial backup](PartialBackup).
-    pub fn read(file: impl AsRef<Path>) -> Result<Self, BackupError> {
-        Self::of_file(file.as_ref(), open_file(file.as_ref())?)
+    pub fn read(file: impl Into<BackupLocation>) -> Result<Self, BackupError> {
+        let file = file.into();
+        Self::of_file(file.name(), file.open()?)
     }
 
     /// Verifies a backup of one state, or of many groups.
@@ -246,8 +254,8 @@ type Opened = (SnapshotReader<HostDirectory>, AppliedPosition, BackupInfo);
 
 /// Verifies a backup. Returns its content after the header of this crate, the log position of the content, and a
 /// description.
-pub(crate) fn open(file: &Path) -> Result<Opened, BackupError> {
-    verify_opened(file, open_file(file)?)
+pub(crate) fn open(file: &BackupLocation) -> Result<Opened, BackupError> {
+    verify_opened(file.name(), file.open()?)
 }
 
 /// As [`open`], for a file that is open already. `file` only names it in errors.
@@ -290,12 +298,9 @@ pub(crate) fn restored_commands(
     })
 }
 
-pub(crate) fn open_file(file: &Path) -> Result<File, BackupError> {
-    File::open(file).map_err(|error| BackupError::io("read", file, &error.kind().into()))
-}
-
 /// Describes a backup that was verified.
 fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
+    refuse_wrapped(file, &opened)?;
     let verified = SnapshotReader::verified(opened.clone(), file.display().to_string());
     let damaged = |cause: String| BackupError::Damaged { file: file.to_owned(), cause };
     let mut reader = verified.map_err(|error| match error {
@@ -319,53 +324,35 @@ fn describe(file: &Path, opened: File) -> Result<Opened, BackupError> {
 
 /// Writes a backup to a file, which appears once it is complete, verified and durable. All methods block.
 ///
-/// Until then, the file has the suffix `.unfinished`. Dropping this removes it. A process that was killed leaves it
-/// behind; the next backup with the same name replaces it.
+/// Until then, the file has no name, and vanishes with this value or with the process. Where the file system cannot do that, the file has
+/// the suffix `.unfinished`, and the next backup with the same name removes what a killed process has left.
 #[derive(Debug)]
 pub struct BackupFile {
-    path: PathBuf,
-    unfinished: PathBuf,
-    file: FileLock,
-    /// Size of the data that was written since the last sync.
-    unsynced: usize,
-    is_complete: bool,
+    name: PathBuf,
+    file: NewFile,
 }
 
 impl BackupFile {
-    /// Creates the unfinished file. If `path` is a link to a file, that file will be replaced, and not the link.
+    /// Begins the file. If the path is a link, the file that it leads to will be replaced, and not the link.
     ///
     /// # Errors
     ///
-    /// [`BackupError::InUse`], or [`BackupError::Io`], also if `path` is a directory, a device or a pipe.
-    pub fn create(path: impl Into<PathBuf>) -> Result<Self, BackupError> {
-        let path = path.into();
-        let path = target(&path).map_err(|error| BackupError::io("write", &path, &error))?;
-        let unfinished = unfinished_name(&path).ok_or_else(|| {
-            BackupError::io("write", &path, &io::Error::other("it is not the name of a file"))
-        })?;
-        let io = |error: io::Error| BackupError::io("write", &unfinished, &error);
-        loop {
-            let opened = OpenOptions::new().create(true).read(true).write(true).mode(0o600).open(&unfinished);
-            let Ok(file) = opened.and_then(FileLock::try_new).map_err(io)? else {
-                return Err(BackupError::InUse { file: unfinished });
-            };
-            // The previous owner of the lock may have renamed or removed the file since it was opened.
-            if file.has_name(&unfinished).map_err(io)? {
-                file.set_len(0).map_err(io)?;
-                return Ok(Self { path, unfinished, file, unsynced: 0, is_complete: false });
-            }
-        }
+    /// [`BackupError::InUse`], or [`BackupError::Io`], also if the path is a directory, a device or a pipe.
+    pub fn create(path: impl Into<BackupLocation>) -> Result<Self, BackupError> {
+        let location = path.into();
+        let file = location.create().map_err(|error| unwritten(location.name(), &error))?;
+        Ok(Self { name: location.name().to_owned(), file })
     }
 
-    /// Makes the file durable, verifies it, and gives it its name. Replaces an older file of that name.
+    /// Verifies the file, makes it durable, and gives it its name. If it replaces an older file, it gets the owner and the mode of that.
     ///
     /// # Errors
     ///
     /// [`BackupError::Damaged`] if bytes are missing or wrong, or [`BackupError::Io`]. An older file is unchanged.
     pub fn finish(self) -> Result<BackupInfo, BackupError> {
-        let info = BackupInfo::of_file(&self.unfinished, self.synced()?)?;
-        let path = self.path.clone();
-        self.rename(&path).map(|()| info)
+        let info = BackupInfo::of_file(&self.name, self.file.file().clone())?;
+        self.file.finish().map_err(|error| unwritten(&self.name, &error))?;
+        Ok(info)
     }
 
     /// As [`finish`](Self::finish), but accepts a [partial backup](crate::fleet::Fleet::partial_backup). If groups are missing, the name
@@ -375,49 +362,21 @@ impl BackupFile {
     ///
     /// As for [`finish`](Self::finish), also if this is no backup of many groups.
     pub fn finish_partial(self) -> Result<PartialBackup, BackupError> {
-        let Verified { info, missing, cause, .. } = verify(&self.unfinished, self.synced()?)?;
-        let mut file = self.path.clone();
+        let Verified { info, missing, cause, .. } = verify(&self.name, self.file.file().clone())?;
+        let Some(mut file) = self.file.path().map(Path::to_owned) else {
+            return Ok(PartialBackup { file: self.name, info, missing, cause });
+        };
         if !missing.is_empty() {
             file.as_mut_os_string().push(PartialBackup::SUFFIX);
-            file = target(&file).map_err(|error| BackupError::io("write", &file, &error))?;
         }
-        self.rename(&file).map(|()| PartialBackup { file, info, missing, cause })
-    }
-
-    /// Makes the file durable, and returns it for reading. On a network share (SMB), a locked file can only be read where it was opened.
-    fn synced(&self) -> Result<File, BackupError> {
-        self.file.sync_all().map_err(|error| BackupError::io("write", &self.path, &error))?;
-        Ok(File::clone(&self.file))
-    }
-
-    fn rename(mut self, path: &Path) -> Result<(), BackupError> {
-        let io = |error: io::Error| BackupError::io("write", path, &error);
-        fs::rename(&self.unfinished, path).map_err(io)?;
-        self.is_complete = true;
-        sync_parent(path).map_err(io)
-    }
-}
-
-/// The file that a name refers to. Renaming a backup to the name itself would replace a link, or even a device.
-fn target(path: &Path) -> io::Result<PathBuf> {
-    match fs::metadata(path) {
-        Ok(found) if found.is_file => fs::canonicalize(path),
-        Ok(_) => Err(io::Error::other("it exists, and is not a regular file")),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(path.to_owned()),
-        Err(error) => Err(error),
+        self.file.finish_as(&file).map_err(|error| unwritten(&file, &error))?;
+        Ok(PartialBackup { file, info, missing, cause })
     }
 }
 
 impl Write for BackupFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
-        self.unsynced = self.unsynced.saturating_add(written);
-        if self.unsynced >= SYNC_EVERY {
-            // On macOS, `sync_data` fails on most network shares.
-            self.file.sync_all()?;
-            self.unsynced = 0;
-        }
-        Ok(written)
+        self.file.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -425,14 +384,10 @@ impl Write for BackupFile {
     }
 }
 
-impl Drop for BackupFile {
-    fn drop(&mut self) {
-        // After `finish`, the unfinished file is that of another backup, if there is one.
-        if !self.is_complete
-            && let Err(error) = fs::remove_file(&self.unfinished)
-        {
-            tracing::warn!(file = %self.unfinished.display(), %error, "cannot remove an unfinished backup");
-        }
+fn unwritten(file: &Path, error: &io::Error) -> BackupError {
+    match error.kind() {
+        io::ErrorKind::ResourceBusy => BackupError::InUse { file: file.to_owned() },
+        _ => BackupError::io("write", file, error),
     }
 }
 

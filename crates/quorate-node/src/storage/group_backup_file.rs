@@ -26,10 +26,11 @@ use crate::api::error::StartError;
 use crate::api::member::{ClusterId, NodeId};
 use crate::api::time::Time;
 use crate::storage::backup_file::{BackupError, BackupInfo};
+use crate::storage::backup_location::refuse_wrapped;
 use crate::storage::state_bytes::{FileRange, IN_MEMORY_BYTES_MAX, PIECE_BYTES, StateBytes};
 use quorate_host::fs::File;
 
-const MAGIC: [u8; 16] = *b"quorate: groups\n";
+pub(super) const MAGIC: [u8; 16] = *b"quorate: groups\n";
 const VERSION: u32 = 1;
 
 /// Maximum missing groups that an error names, and maximum ones among them whose cause it gives.
@@ -202,6 +203,7 @@ pub(crate) fn verify(path: &Path, file: File) -> Result<Verified, BackupError> {
 impl Decoder {
     /// Reads the header, and the replicated metadata.
     pub(crate) fn open(path: &Path, file: File) -> Result<(Self, BackupHeader, Bytes), BackupError> {
+        refuse_wrapped(path, &file)?;
         let size = file.size().map_err(|error| BackupError::io("read", path, &error))?;
         let mut this = Self { path: path.to_owned(), file, size, offset: 0, checksum: 0 };
         if this.array()? != MAGIC {

@@ -1,7 +1,6 @@
 //! `backup` and `restore`.
 
-use std::fs::File;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,19 +8,24 @@ use std::time::Duration;
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::recovery::{BackupError, BackupFile, BackupInfo, PartialBackup};
+use quorate_node::recovery::{BackupError, BackupFile, BackupInfo, BackupLocation, PartialBackup};
 use quorate_node::show::quoted;
 use quorate_node::{AlarmKind, NodeId};
 use serde_json::json;
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{FileTarget, temporary, unwritable};
+use crate::cli::files::{FileTarget, OutputFile, PRIVATE, Stream};
+use crate::cli::input_file::{InputFile, temporary_folder, with_folder_advice};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, admin, output, place};
 use crate::config::StatePlace;
+use crate::paths::{path, path_or_stream};
 
 const FORCED_ROUTE: &str = "/v1/admin/forced-backup";
+
+/// Number of bytes that are passed to a pipe at a time.
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// Timeout for the snapshot of a large state.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,7 +35,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     /// File for the backup, or - for standard output; an existing file is replaced when the new one is complete
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     to: PathBuf,
     /// If groups cannot be read, save the others as FILE.partial, name the missing ones, and exit with 1
     #[arg(long, hide = true)]
@@ -43,11 +47,11 @@ pub struct BackupArgs {
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup, or a snapshot from a data directory
-    #[arg(long, value_name = "FILE")]
+    /// The backup, or a snapshot from a data directory; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     from: PathBuf,
     /// Data directory of the first node of the new cluster; must be empty, or not exist
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path())]
     data: PathBuf,
     /// Id of that node
     #[arg(long, default_value_t = 1)]
@@ -65,49 +69,49 @@ pub(crate) async fn backup(
     application: &dyn Application,
     args: BackupArgs,
 ) -> Result<(), Failure> {
-    let failed = |error: io::Error| unwritable(&args.to, &error);
     let is_partial = args.partial && application.has_groups();
     if args.is_forced && global.server.len() != 1 {
         let message = "--force saves the state of one member: give only that member with --server";
         return Err(Failure::new(Exit::Usage, "backup", message));
     }
     // Returns the file that was written, and what it lacks.
-    let take = async |path: PathBuf| {
+    let take = async |to: &BackupLocation| {
         await_quorum(global).await?;
         if args.is_forced {
-            let info = download_from(global, FORCED_ROUTE, &path, BackupFile::finish).await?;
-            return Ok((path, info, None));
+            let info = download_from(global, FORCED_ROUTE, to, BackupFile::finish).await?;
+            return Ok((to.name().to_owned(), info, None));
         }
         if !is_partial {
             let info =
-                download_from(global, "/v1/backup", &path, BackupFile::finish).await.map_err(|error| {
+                download_from(global, "/v1/backup", to, BackupFile::finish).await.map_err(|error| {
                     match application.has_groups() {
                         true => error.with_note("if groups are missing, `backup --partial` saves the others"),
                         false => error,
                     }
                 })?;
-            return Ok::<_, Failure>((path, info, None));
+            return Ok::<_, Failure>((to.name().to_owned(), info, None));
         }
         let backup =
-            download_from(global, "/v1/admin/partial-backup", &path, BackupFile::finish_partial).await?;
+            download_from(global, "/v1/admin/partial-backup", to, BackupFile::finish_partial).await?;
         let PartialBackup { file, info, missing, cause, .. } = backup;
         Ok((file, info, cause.map(|cause| (missing, cause))))
     };
-    let (file, info, lacks, is_stdout) = match FileTarget::of(&args.to).map_err(failed)? {
+    let (file, info, lacks, is_stdout) = match FileTarget::checked(global, &args.to, None)? {
         FileTarget::Regular(path) => {
-            let (file, info, lacks) = take(path).await?;
+            let (file, info, lacks) = take(&path.into()).await?;
             (if lacks.is_some() { file } else { args.to.clone() }, info, lacks, false)
         }
-        FileTarget::Stream { file, .. } if file.is_terminal() => {
+        FileTarget::Stream(stream) if stream.is_terminal() => {
             let message =
                 "a backup is not text, and would garble this terminal: give a file with --to, or use a pipe";
             return Err(Failure::new(Exit::Usage, "backup", message));
         }
-        FileTarget::Stream { mut file, is_stdout } => {
-            // The reader of a pipe gets a whole and verified file, or nothing.
-            let dir = temporary()?;
-            let (path, info, lacks) = take(dir.path().join("backup")).await?;
-            io::copy(&mut File::open(&path)?, &mut file).map_err(failed)?;
+        FileTarget::Stream(stream) => {
+            // The reader of a pipe gets a verified file, or nothing.
+            let copy = unnamed()?;
+            let (_, info, lacks) = take(&copy).await?;
+            let is_stdout = matches!(stream, Stream::Stdout);
+            pass_on(&copy, OutputFile::at(&args.to, FileTarget::Stream(stream), PRIVATE)?)?;
             (args.to.clone(), info, lacks, is_stdout)
         }
     };
@@ -140,7 +144,29 @@ pub(crate) async fn backup(
 /// Writes a backup to a file. If a server fails, another one of `--server` does the work.
 pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
     await_quorum(global).await?;
-    download_from(global, "/v1/backup", to, BackupFile::finish).await
+    download_from(global, "/v1/backup", &to.into(), BackupFile::finish).await
+}
+
+/// Takes a verified backup into a private file without a name, in `TMPDIR`. If a server fails, another one of `--server` does the work.
+pub async fn download_unnamed(global: &Global) -> Result<BackupLocation, Failure> {
+    let copy = unnamed()?;
+    await_quorum(global).await?;
+    download_from(global, "/v1/backup", &copy, BackupFile::finish).await?;
+    Ok(copy)
+}
+
+fn unnamed() -> Result<BackupLocation, Failure> {
+    BackupLocation::unnamed_in(&temporary_folder()).map_err(with_folder_advice)
+}
+
+fn pass_on(backup: &BackupLocation, mut to: OutputFile) -> Result<(), Failure> {
+    let mut from = backup.rewound()?;
+    let mut piece = vec![0; PIECE_BYTES];
+    loop {
+        let read = from.read(&mut piece).map_err(|error| BackupError::io("read", backup.name(), &error))?;
+        let Some(bytes @ [_, ..]) = piece.get(..read) else { return to.finish() };
+        to.write(bytes)?;
+    }
 }
 
 /// Fails soon without a quorum. The request for a backup would be repeated on each server for as long as a large snapshot may take.
@@ -153,7 +179,7 @@ pub(super) async fn await_quorum(global: &Global) -> Result<(), Failure> {
 pub(super) async fn download_from<T>(
     global: &Global,
     route: &str,
-    to: &Path,
+    to: &BackupLocation,
     finish: fn(BackupFile) -> Result<T, BackupError>,
 ) -> Result<T, Failure> {
     let mut client = global.client(TIMEOUT);
@@ -165,7 +191,7 @@ pub(super) async fn download_from<T>(
     }
     let (mut attempts, mut line) = (global.server.len(), ProgressLine::new(global));
     loop {
-        let mut file = BackupFile::create(to)?;
+        let mut file = BackupFile::create(to.clone())?;
         line.step("waiting for the snapshot");
         let mut backup = client.backup_at(route).await?;
         let (mut received, size) = (0_u64, backup.size());
@@ -174,7 +200,7 @@ pub(super) async fn download_from<T>(
         loop {
             match backup.next().await {
                 Ok(Some(bytes)) => {
-                    file.write_all(&bytes).map_err(|error| BackupError::io("write", to, &error))?;
+                    file.write_all(&bytes).map_err(|error| BackupError::io("write", to.name(), &error))?;
                     received = received.saturating_add(bytes.len() as u64);
                     line.count(received, size, "bytes");
                 }
@@ -207,11 +233,13 @@ pub(crate) async fn restore(
     let (name, state) = (application.name(), place(&*application, state, StatePlace::Memory)?);
     let dir = data.clone();
     let restored = TokioRuntime::spawn_blocking(move || {
-        let restored = application.restore(state, &from, &dir, id)?;
+        // The data directory has space for the state, and may be the only encrypted disk.
+        let backup = InputFile::open(&from)?.into_backup_beside(&dir)?;
+        let restored = application.restore(state, backup, &dir, id)?;
         if hold_timers {
             quorate_node::recovery::hold_timers(&dir)?;
         }
-        Ok::<_, BackupError>(restored)
+        Ok::<_, Failure>(restored)
     });
     let (cluster, info) = restored.await.map_err(Failure::other)??;
     if global.json {

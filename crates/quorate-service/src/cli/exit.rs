@@ -90,7 +90,8 @@ impl Failure {
 
     /// Adds what else went wrong.
     pub fn with_note(self, note: &str) -> Self {
-        Self { message: format!("{}; {note}", self.message), ..self }
+        let separator = if self.message.is_empty() { "" } else { "; " };
+        Self { message: format!("{}{separator}{note}", self.message), ..self }
     }
 
     /// Adds lines below the message. A line break in a text would be escaped.

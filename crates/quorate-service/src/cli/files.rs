@@ -1,220 +1,259 @@
-//! Files that an operator names: tokens, certificates, backups and dumps.
+//! The output of a command: a token, a certificate, a backup or a dump.
 //!
-//! A regular file gets its new content at once or not at all, and links are followed. A pipe, a terminal or a device is
-//! written to as it is, because a new file in its place would destroy it.
+//! A regular file gets its new content at once or not at all, and keeps its owner and its mode. Links are followed. A pipe, a terminal or a
+//! device is written to as it is, because a new file in its place would destroy it.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{File, OpenOptions};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use quorate_host::Host;
-use tempfile::{TempDir, TempPath};
+pub use quorate_host::new_file::PRIVATE;
+use quorate_host::new_file::{self, NewFile};
+use quorate_host::{Host, fs};
+use quorate_node::input;
+use tempfile::TempDir;
 
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output;
+use crate::cli::input_file::InputFile;
+use crate::cli::{Global, output};
+use crate::paths::STREAM;
+use crate::secret::Secret;
 
 /// Mode of files that everyone may read.
 pub(crate) const PUBLIC: u32 = 0o644;
 
-/// Mode of files that only their owner may read.
-pub const PRIVATE: u32 = 0o600;
+/// The files of a certificate authority, as `tls init` names them.
+const AUTHORITY: [&str; 2] = ["ca.key", "ca.pem"];
 
-/// The name for standard output.
-pub(crate) const STDOUT: &str = "-";
+/// Size up to which a file is searched for keys and certificates before it is replaced, in bytes.
+const SEARCHED_BYTES: u64 = 1024 * 1024;
 
-/// Maximum number of links that lead to a file that does not exist yet. Linux follows as many.
-const LINKS_MAX: usize = 40;
-
-/// What a name refers to.
-#[derive(Debug)]
-pub(crate) enum FileTarget {
-    /// A regular file that exists, or can be created. It is not a link.
-    Regular(PathBuf),
-    /// Standard output, or something else that is open for writing and must not be replaced.
-    Stream { file: File, is_stdout: bool },
-}
-
-/// Size of the data after which a file is synced, in bytes. A node that has its log on the same disk would wait for more.
-const SYNC_EVERY: usize = 4 * 1024 * 1024;
-
-/// A file that is being written. Unless it is [finished](Self::finish), a regular file keeps its old content.
+/// A file that a command writes, or standard output. Unless it is [finished](Self::finish), a regular file keeps its old content. All
+/// methods block.
 #[derive(Debug)]
 pub struct OutputFile {
     /// As the operator gave it.
     name: PathBuf,
     content: Content,
-    /// Size of the data that was written since the last sync.
-    unsynced: usize,
 }
 
 #[derive(Debug)]
 enum Content {
-    /// A new file next to the one that it will replace.
-    New {
-        file: Unnamed,
-        path: PathBuf,
-    },
-    Stream {
-        file: File,
-        is_stdout: bool,
-    },
+    New(NewFile),
+    Stream(Stream),
 }
 
-/// A new file with a temporary name, which is removed on drop.
+/// What the name of an output refers to.
 #[derive(Debug)]
-struct Unnamed {
-    file: quorate_host::fs::File,
-    path: PathBuf,
+pub(crate) enum FileTarget {
+    /// A regular file that exists, or can be created. It is not a link.
+    Regular(PathBuf),
+    Stream(Stream),
 }
 
-impl FileTarget {
-    /// Looks up a name. Blocks until someone reads, if it is a named pipe.
-    pub(crate) fn of(name: &Path) -> io::Result<Self> {
-        // Only the operating system has links, pipes and devices.
-        let Some(name) = Host::default().native_path(name) else { return Ok(Self::Regular(name.to_owned())) };
-        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        if name == Path::new(STDOUT) {
-            return Ok(Self::Stream { file: stdout, is_stdout: true });
-        }
-        let found = match fs::metadata(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return linked(name).map(Self::Regular),
-            found => found?,
-        };
-        let is_same = |other: &fs::Metadata| (other.dev(), other.ino()) == (found.dev(), found.ino());
-        if found.is_dir() {
-            Err(io::ErrorKind::IsADirectory.into())
-        } else if stdout.metadata().is_ok_and(|stdout| is_same(&stdout)) {
-            // Such as `/dev/stdout`. If it is a socket, its name cannot be opened.
-            Ok(Self::Stream { file: stdout, is_stdout: true })
-        } else if found.is_file() {
-            fs::canonicalize(name).map(Self::Regular)
-        } else {
-            let file = OpenOptions::new().write(true).open(name)?;
-            Ok(Self::Stream { file, is_stdout: false })
-        }
-    }
+/// An output that cannot be replaced. Its reader sees each byte as soon as it is written.
+#[derive(Debug)]
+pub(crate) enum Stream {
+    Stdout,
+    /// A named pipe, or a device.
+    Other(File),
 }
 
-/// The file that links which lead nowhere would lead to.
-fn linked(name: &Path) -> io::Result<PathBuf> {
-    let mut path = name.to_owned();
-    for _ in 0..LINKS_MAX {
-        match fs::read_link(&path) {
-            Ok(target) => path = folder(&path).join(target),
-            Err(_) => return Ok(path),
-        }
-    }
-    Err(io::Error::other("too many links"))
-}
-
-fn folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Whether this is a pipe, a socket, or a character device such as a terminal.
-fn is_transient(file: &File) -> bool {
-    let kind = file.metadata().map(|found| found.file_type());
-    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_socket() || kind.is_char_device())
-}
-
-/// Makes the name of a file durable.
-pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
-    quorate_host::fs::sync(folder(path))
+/// Why a command does not replace a file.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+enum Protected {
+    #[error("it belongs to a certificate authority")]
+    Authority,
+    #[error("it holds a private key or a certificate")]
+    Key,
+    #[error("it holds the access token that this command uses")]
+    Token,
+    #[error("the command would overwrite its input")]
+    Input,
 }
 
 impl OutputFile {
+    /// Begins the output of a command. Without a name, or for `-`, that is standard output. A new file is private.
+    ///
+    /// # Errors
+    ///
+    /// Also if the file is the command's `input`, or holds its access token, a private key or a certificate.
+    pub fn open(global: &Global, name: Option<&Path>, input: Option<&InputFile>) -> Result<Self, Failure> {
+        let name = name.unwrap_or(Path::new(STREAM));
+        Self::at(name, FileTarget::checked(global, name, input)?, PRIVATE)
+    }
+
     /// Reserves the place for a file with this mode. The name `-` is standard output.
     pub fn create(name: &Path, mode: u32) -> Result<Self, Failure> {
-        let content = FileTarget::of(name).and_then(|place| match place {
-            FileTarget::Stream { file, is_stdout } => Ok(Content::Stream { file, is_stdout }),
+        Self::at(name, FileTarget::of(name)?, mode)
+    }
+
+    pub(crate) fn at(name: &Path, target: FileTarget, mode: u32) -> Result<Self, Failure> {
+        let content = match target {
             FileTarget::Regular(path) => {
-                let new = folder(&path).join(format!(".quorate-{:016x}.new", Host::default().random()));
-                let file = quorate_host::fs::OpenOptions::new()
-                    .write(true)
-                    .create_new(true)
-                    .mode(mode)
-                    .open(&new)?;
-                Ok(Content::New { file: Unnamed { file, path: new }, path })
+                Content::New(NewFile::create(&path, mode).map_err(|error| unwritable(name, &error))?)
             }
-        });
-        let content = content.map_err(|error| unwritable(name, &error))?;
-        Ok(Self { name: name.to_owned(), content, unsynced: 0 })
+            FileTarget::Stream(stream) => Content::Stream(stream),
+        };
+        Ok(Self { name: name.to_owned(), content })
     }
 
     /// Whether everything is seen as soon as it is written, and cannot be taken back.
-    pub(crate) fn is_stream(&self) -> bool {
-        matches!(self.content, Content::Stream { .. })
+    pub fn is_stream(&self) -> bool {
+        matches!(self.content, Content::Stream(_))
     }
 
     /// Whether this is standard output, which then must hold nothing else.
-    pub(crate) fn is_stdout(&self) -> bool {
-        matches!(self.content, Content::Stream { is_stdout: true, .. })
+    pub fn is_stdout(&self) -> bool {
+        matches!(self.content, Content::Stream(Stream::Stdout))
     }
 
-    /// Appends bytes.
+    /// Appends bytes, without a buffer.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let written = match &mut self.content {
-            Content::New { file, .. } => file.file.write_all(bytes),
-            Content::Stream { file, .. } => file.write_all(&output::suited(file, bytes)),
+            Content::New(file) => file.write_all(bytes),
+            Content::Stream(Stream::Stdout) => return output::bytes(bytes),
+            Content::Stream(Stream::Other(file)) => file.write_all(&output::suited(file, bytes)),
         };
-        written.map_err(|error| unwritable(&self.name, &error))?;
-        self.unsynced = self.unsynced.saturating_add(bytes.len());
-        if self.unsynced < SYNC_EVERY {
-            return Ok(());
-        }
-        self.unsynced = 0;
-        self.sync()
+        written.map_err(|error| unwritable(&self.name, &error))
     }
 
     /// Makes what was written durable, but does not replace an older file yet.
-    pub(crate) fn sync(&self) -> Result<(), Failure> {
-        let synced = match &self.content {
-            Content::New { file, .. } => file.file.sync_all(),
-            // Pipes and terminals cannot be synced. Linux reports that as invalid input, but macOS has other errors for it.
-            Content::Stream { file, .. } if is_transient(file) => Ok(()),
-            Content::Stream { file, .. } => match file.sync_all() {
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-                synced => synced,
-            },
+    pub(crate) fn sync(&mut self) -> Result<(), Failure> {
+        let synced = match &mut self.content {
+            Content::New(file) => file.sync(),
+            Content::Stream(Stream::Stdout) => {
+                return sync_stdout().map_err(|error| output::unprinted(&error));
+            }
+            Content::Stream(Stream::Other(file)) => sync_stream(file),
         };
         synced.map_err(|error| unwritable(&self.name, &error))
     }
 
     /// Makes the file durable, and gives it its name.
-    pub fn finish(self) -> Result<(), Failure> {
-        self.finish_with(|new, path| quorate_host::fs::rename(new, path))
-    }
-
-    /// As [`finish`](Self::finish), but leaves a file as it is that was created since.
-    pub(crate) fn finish_first(self) -> Result<(), Failure> {
-        // Some file systems have no hard links.
-        let rename = |new: &Path, path: &Path| {
-            TempPath::try_from_path(new)?.persist_noclobber(path).map_err(|error| error.error)
-        };
-        self.finish_with(|new, path| {
-            match quorate_host::fs::hard_link(new, path).or_else(|_| rename(new, path)) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-                _ => Ok(()),
-            }
-        })
-    }
-
-    fn finish_with(self, name: impl FnOnce(&Path, &Path) -> io::Result<()>) -> Result<(), Failure> {
-        self.sync()?;
-        let Content::New { file, path } = self.content else { return Ok(()) };
-        let named = name(&file.path, &path);
-        drop(file);
-        let named = named.and_then(|()| sync_folder(&path));
-        named.map_err(|error| unwritable(&self.name, &error))
+    pub fn finish(mut self) -> Result<(), Failure> {
+        match self.content {
+            Content::New(file) => file.finish().map_err(|error| unwritable(&self.name, &error)),
+            Content::Stream(_) => self.sync(),
+        }
     }
 }
 
-impl Drop for Unnamed {
-    fn drop(&mut self) {
-        // It is gone if it was renamed.
-        let _ = quorate_host::fs::remove_file(&self.path);
+impl FileTarget {
+    /// Looks up the output of a command, and refuses what [`OutputFile::open`] refuses.
+    pub(crate) fn checked(global: &Global, name: &Path, input: Option<&InputFile>) -> Result<Self, Failure> {
+        let target = Self::of(name)?;
+        let Self::Regular(path) = &target else { return Ok(target) };
+        let Ok(found) = fs::metadata(path) else { return Ok(target) };
+
+        if input.is_some_and(|input| input.is(&found)) {
+            return Err(refusal(name, Protected::Input));
+        }
+        if holds_own_token(global, path, &found) {
+            return Err(refusal(name, Protected::Token));
+        }
+        // The files of a company's authority may have any names.
+        if input::read(path, SEARCHED_BYTES).is_ok_and(|text| has_key_or_certificate(&text)) {
+            return Err(refusal(name, Protected::Key));
+        }
+        Ok(target)
+    }
+
+    /// Looks up a name, and refuses the files of an authority. Blocks until someone reads, if it is a named pipe.
+    pub(crate) fn of(name: &Path) -> Result<Self, Failure> {
+        if let Some(stream) = Stream::open(name).map_err(|error| unwritable(name, &error))? {
+            return Ok(Self::Stream(stream));
+        }
+        let path = new_file::target(name).map_err(|error| unwritable(name, &error))?;
+        let has_name_of_authority = |path: &Path| AUTHORITY.iter().any(|file| path.ends_with(file));
+        if (has_name_of_authority(name) || has_name_of_authority(&path)) && fs::exists(&path) {
+            return Err(refusal(name, Protected::Authority));
+        }
+        Ok(Self::Regular(path))
+    }
+}
+
+impl Stream {
+    /// `None` for the name of a regular file, or of nothing.
+    fn open(name: &Path) -> io::Result<Option<Self>> {
+        if name == Path::new(STREAM) {
+            return Ok(Some(Self::Stdout));
+        }
+        // Only the operating system has pipes and devices.
+        let Some(name) = Host::default().native_path(name) else { return Ok(None) };
+        let found = match std::fs::metadata(name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            found => found?,
+        };
+
+        let stdout = stdout()?.metadata();
+        if found.is_dir() {
+            Err(io::ErrorKind::IsADirectory.into())
+        } else if stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (found.dev(), found.ino())) {
+            // Such as `/dev/stdout`. If it is a socket, its name cannot be opened.
+            Ok(Some(Self::Stdout))
+        } else if found.is_file() {
+            Ok(None)
+        } else {
+            Ok(Some(Self::Other(OpenOptions::new().write(true).open(name)?)))
+        }
+    }
+
+    pub(crate) fn is_terminal(&self) -> bool {
+        match self {
+            Self::Stdout => io::stdout().is_terminal(),
+            Self::Other(file) => file.is_terminal(),
+        }
+    }
+}
+
+/// Replaces a key or a certificate at once, so that a running node never reads a part of it. Never replaces a file of an authority.
+pub(crate) fn write(name: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let mut file = OutputFile::at(name, FileTarget::of(name)?, mode)?;
+    file.write(text.as_bytes())?;
+    file.finish()
+}
+
+fn holds_own_token(global: &Global, path: &Path, found: &fs::Metadata) -> bool {
+    let token_file = global.token_file.as_ref().and_then(|file| fs::metadata(file).ok());
+    match token_file.filter(|file| file.is_file) {
+        Some(file) => (file.device, file.inode) == (found.device, found.inode),
+        // The token has come from a variable or a pipe, and perhaps from this file before that.
+        None => global.token.as_ref().is_some_and(|token| Secret::read(path).is_ok_and(|old| old == *token)),
+    }
+}
+
+/// Whether a text is in the format PEM. A dump or a backup may hold such text too, but in JSON, or between bytes that are zero.
+fn has_key_or_certificate(text: &str) -> bool {
+    let begins_one = |line: &str| {
+        let label = line.trim().strip_prefix("-----BEGIN ").and_then(|rest| rest.strip_suffix("-----"));
+        label.is_some_and(|label| label.ends_with("PRIVATE KEY") || label.ends_with("CERTIFICATE"))
+    };
+    !text.contains('\0') && text.lines().any(begins_one)
+}
+
+fn stdout() -> io::Result<File> {
+    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
+}
+
+fn sync_stdout() -> io::Result<()> {
+    match Host::default().native_path(Path::new(STREAM)) {
+        Some(_) => sync_stream(&stdout()?),
+        None => Ok(()),
+    }
+}
+
+fn sync_stream(file: &File) -> io::Result<()> {
+    // Pipes and terminals cannot be synced. Linux reports that as invalid input, but macOS has other errors for it.
+    let kind = file.metadata()?.file_type();
+    if kind.is_fifo() || kind.is_socket() || kind.is_char_device() {
+        return Ok(());
+    }
+    match file.sync_all() {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        synced => synced,
     }
 }
 
@@ -229,11 +268,8 @@ pub fn no_copy(error: &io::Error) -> Failure {
     Failure::new(Exit::Failed, "io", message)
 }
 
-/// Replaces the content of a file at once, so that a running node never reads a part of it.
-pub(crate) fn write(name: &Path, text: &str, mode: u32) -> Result<(), Failure> {
-    let mut file = OutputFile::create(name, mode)?;
-    file.write(text.as_bytes())?;
-    file.finish()
+fn refusal(name: &Path, cause: Protected) -> Failure {
+    Failure::new(Exit::Usage, "usage", format!("cannot write {}: {cause}; give another file", name.display()))
 }
 
 pub(crate) fn unwritable(name: &Path, error: &io::Error) -> Failure {
@@ -242,6 +278,7 @@ pub(crate) fn unwritable(name: &Path, error: &io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::io::Read as _;
     use std::os::unix::fs::symlink;
 
@@ -256,25 +293,20 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_whole_and_a_link_stays_a_link() {
+    fn a_certificate_does_not_replace_an_authority_through_a_link() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::create_dir(at("there")).unwrap();
-        symlink("there/file", at("link")).unwrap();
-        symlink(at("link"), at("link to link")).unwrap();
-        // The file does not exist, and then it does.
-        for text in ["first", "second"] {
-            write(&at("link to link"), text, PRIVATE).unwrap();
-            assert_eq!(fs::read_to_string(at("there/file")).unwrap(), text);
-        }
-        assert_eq!(fs::metadata(at("there/file")).unwrap().mode() & 0o777, PRIVATE);
-        let mut unfinished = OutputFile::create(&at("link"), PUBLIC).unwrap();
-        unfinished.write(b"third").unwrap();
-        drop(unfinished);
-        assert_eq!(fs::read_to_string(at("link")).unwrap(), "second");
-        assert_eq!(names(dir.path()), ["link", "link to link", "there"]);
-        assert_eq!(names(&at("there")), ["file"], "nothing is left over");
-        assert!(fs::symlink_metadata(at("link")).unwrap().is_symlink());
+        let (authority, link) = (dir.path().join("ca.pem"), dir.path().join("node-1.pem"));
+        write(&authority, "authority", PUBLIC).unwrap();
+        symlink(&authority, &link).unwrap();
+        assert!(write(&link, "node", PUBLIC).unwrap_err().message().contains("certificate authority"));
+        assert_eq!(fs::read_to_string(authority).unwrap(), "authority");
+    }
+
+    #[test]
+    fn a_value_in_a_dump_or_a_backup_is_no_key() {
+        assert!(has_key_or_certificate("Bag Attributes\n-----BEGIN EC PRIVATE KEY-----\n"));
+        assert!(!has_key_or_certificate(r#"{"key":"a","value":{"text":"-----BEGIN CERTIFICATE-----\n"}}"#));
+        assert!(!has_key_or_certificate("QRTSNAP\n\0\n-----BEGIN CERTIFICATE-----\n"));
     }
 
     #[test]

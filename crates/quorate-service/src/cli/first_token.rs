@@ -9,13 +9,14 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::fs;
+use quorate_host::new_file::{self, NewFile, PRIVATE};
 use quorate_node::backoff::Backoff;
 use quorate_node::secret::shown_file;
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ use tracing::{error, info, warn};
 use crate::access::{AccessError, Token, TokenRole};
 use crate::application::{Hosted, TokenChange};
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{FileTarget, OutputFile, PRIVATE, sync_folder};
+use crate::cli::files::unwritable;
 use crate::secret::{Secret, SecretError};
 
 /// Pause between two attempts. It doubles with each failure.
@@ -101,9 +102,7 @@ fn find(file: &Path) -> Result<OperatorSecret, String> {
             format!("{cause}; put a token into the file, or remove it to get a new one")
         });
     }
-    let FileTarget::Regular(file) = FileTarget::of(file).map_err(|error| named(&error))? else {
-        return Err(named(&"it is not a regular file"));
-    };
+    let file = new_file::target(file).map_err(|error| named(&error))?;
     let pending = PathBuf::from([file.as_os_str(), OsStr::new(".pending")].join(OsStr::new("")));
     let found = reserve(&pending).and_then(|()| Ok(Secret::read(&pending)?));
     let secret = found.map_err(|failure| failure.message().to_owned())?;
@@ -115,9 +114,12 @@ fn reserve(pending: &Path) -> Result<(), Failure> {
     if is_there(pending)? {
         return Ok(());
     }
-    let mut new = OutputFile::create(pending, PRIVATE)?;
-    new.write(format!("{}\n", Secret::random().reveal()).as_bytes())?;
-    new.finish_first()
+    let write = || {
+        let mut new = NewFile::create(pending, PRIVATE)?;
+        new.write_all(format!("{}\n", Secret::random().reveal()).as_bytes())?;
+        new.finish_unless_present()
+    };
+    write().map_err(|error| unwritable(pending, &error))
 }
 
 fn is_there(file: &Path) -> io::Result<bool> {
@@ -171,7 +173,7 @@ async fn create(secret: &Secret, pending: &Path, file: &Path, hosted: &dyn Hoste
     let (from, to) = (pending.to_owned(), file.to_owned());
     let named = TokioRuntime::spawn_blocking(move || match fs::rename(&from, &to) {
         Err(error) if !(error.kind() == io::ErrorKind::NotFound && is_there(&to)?) => Err(error),
-        _ => sync_folder(&to),
+        _ => fs::sync_parent(&to),
     });
     named.await.and_then(|named| named).map_err(|error| {
         format!(

@@ -6,7 +6,10 @@ use std::io::{self, IsTerminal, Write};
 use quorate_node::show::{escaped, escaped_bytes};
 use serde::Serialize;
 
-use crate::cli::exit::Failure;
+use crate::cli::exit::{Exit, Failure};
+
+/// The exit code that shells report for a process that SIGPIPE has ended.
+const READER_GONE: u8 = 141;
 
 /// Prints a value as one line of JSON.
 pub fn json(value: &impl Serialize) -> Result<(), Failure> {
@@ -52,12 +55,18 @@ pub fn row(cells: &[&[u8]]) -> Result<(), Failure> {
     bytes(&row)
 }
 
-/// Prints bytes. On a terminal, control characters other than line breaks and tabs are escaped. If the reader closes the pipe, as `head`
-/// does, the process exits without an error.
+/// Prints bytes. On a terminal, control characters other than line breaks and tabs are escaped.
+///
+/// If the reader has closed the pipe, as `head` does, the failure has no message, and the exit code of a process that SIGPIPE has ended.
 pub fn bytes(bytes: &[u8]) -> Result<(), Failure> {
-    match print(false, &suited(&io::stdout(), bytes)) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        result => Ok(result?),
+    print(false, &suited(&io::stdout(), bytes)).map_err(|error| unprinted(&error))
+}
+
+/// The failure for an error of standard output.
+pub(crate) fn unprinted(error: &io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::other("").with_status(READER_GONE),
+        _ => Failure::new(Exit::Failed, "io", format!("cannot write standard output: {error}")),
     }
 }
 
@@ -66,7 +75,12 @@ fn print(is_error: bool, bytes: &[u8]) -> io::Result<()> {
     if super::simulated::print(is_error, bytes) {
         return Ok(());
     }
-    if is_error { io::stderr().write_all(bytes) } else { io::stdout().write_all(bytes) }
+    if is_error {
+        return io::stderr().write_all(bytes);
+    }
+    // What follows the last line break would stay in the buffer until the process exits, and that ignores errors.
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(bytes).and_then(|()| stdout.flush())
 }
 
 /// The bytes unchanged for a file or a pipe. For a terminal, control characters other than line breaks and tabs are escaped.

@@ -10,16 +10,18 @@ use quorate_node::divergence::{Replay, ReplayError, ReplayVerdict};
 
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::input_file::InputFile;
 use crate::cli::{Global, output};
 use crate::config::StatePlace;
+use crate::paths::{path, path_or_stream};
 
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
     /// Data directory of a node that was stopped with SIGTERM, or better a copy; a state on disk needs its space a second time
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path())]
     data: PathBuf,
-    /// For a state on disk whose log is no longer complete: an earlier backup of the cluster, which the log continues
-    #[arg(long, value_name = "FILE")]
+    /// For a state on disk whose log is no longer complete: an earlier backup of the cluster, which the log continues; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     from_backup: Option<PathBuf>,
 }
 
@@ -35,7 +37,8 @@ pub(super) async fn run(
             format!("{} holds no state on disk: check --data, or leave out --from-backup", data.display());
         return Err(Failure::new(Exit::Usage, "config", error));
     }
-    let replays = Host::default().blocking(move || application.replay(&data, from_backup.as_deref())).await;
+    let backup = from_backup.map(|file| InputFile::open(&file)?.into_backup()).transpose()?;
+    let replays = Host::default().blocking(move || application.replay(&data, backup)).await;
     let replays = replays.map_err(Failure::other)?.map_err(|error| match error {
         ReplayError::Start(error) => Failure::from(error),
         error => Failure::new(Exit::Failed, "replay", error),

@@ -1,6 +1,6 @@
 //! `token`: access tokens for clients.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -8,10 +8,11 @@ use serde_json::json;
 
 use crate::access::{TokenId, TokenRole};
 use crate::cli::exit::Failure;
-use crate::cli::files::{OutputFile, PRIVATE, STDOUT};
+use crate::cli::files::OutputFile;
 use crate::cli::{Global, output};
 use crate::client::{Client, ClientError};
 use crate::groups::scope::GroupSet;
+use crate::paths::path_or_stream;
 use crate::secret::Secret;
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
@@ -31,9 +32,9 @@ pub enum TokenCommand {
         /// Allow only the routes of these groups, such as 1-100,200
         #[arg(long, value_name = "IDS", conflicts_with = "prefix", hide = true)]
         groups: Option<GroupSet>,
-        /// Write the token to this file, which only its owner can read, instead of printing it. Nothing is created if that is
+        /// Write the token to this file instead of printing it; only its owner can read a new file. Nothing is created if that is
         /// not possible
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
         to: Option<PathBuf>,
     },
     /// List all tokens, without their secrets
@@ -86,7 +87,11 @@ async fn create(
         _ => secret.reveal().to_owned(),
     };
     let text = format!("{text}\n");
-    let mut file = OutputFile::create(to.as_deref().unwrap_or(Path::new(STDOUT)), PRIVATE)?;
+    let mut file = OutputFile::open(global, to.as_deref(), None)?;
+    let replaced = match &to {
+        Some(to) if !file.is_stream() => Secret::read(to).ok().map(|old| old.digest().id()),
+        _ => None,
+    };
     if !file.is_stream() {
         file.write(text.as_bytes())?;
         file.sync()?;
@@ -104,6 +109,11 @@ async fn create(
     if let Err(error) = created {
         let hint = format!("if token {id} exists, its secret is the one that was written");
         return Err(Failure::from(error).with_hint(Some(hint)));
+    }
+    if let Some(old) = replaced.filter(|_| !global.json) {
+        output::note(&format!(
+            "the file held token {old}, which is not revoked; `token revoke {old}` does that"
+        ));
     }
     match (name.as_os_str().is_empty(), global.json) {
         (true, _) => Ok(()),

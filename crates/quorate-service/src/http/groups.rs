@@ -265,7 +265,7 @@ async fn import(
         })?;
         app.hosted.import(file, timeout).await.map(Json).map_err(|error| match error {
             BackupError::Damaged { cause, .. } => refused(format!("the file cannot be imported: {cause}")),
-            BackupError::Io(_) => refused(error.to_string()),
+            BackupError::Io(_) | BackupError::Wrapped { .. } => refused(error.to_string()),
             error => ApiError::overtaken("import_incomplete", error),
         })
     })

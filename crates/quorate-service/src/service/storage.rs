@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use quorate_node::divergence::{Replay, ReplayError};
 use quorate_node::fleet::{self, Fleet, GroupId, Limits, StorageEngine};
 use quorate_node::membership::ClusterId;
-use quorate_node::recovery::{BackupError, BackupInfo, RecoverError, Recovered, Survivor};
+use quorate_node::recovery::{BackupError, BackupInfo, BackupLocation, RecoverError, Recovered, Survivor};
 use quorate_node::{Builder, Disk, DiskStateMachine, Failed, Node, NodeId, StartError, StateMachine};
 
 use super::ServiceParts;
@@ -39,11 +39,16 @@ pub(super) trait ServiceStorage<S, H = Node<S>>: Send + Sync {
 
     fn start(&self, builder: Builder) -> BoxFuture<'static, Result<Started<S, H>, StartError>>;
 
-    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError>;
+    fn restore(
+        &self,
+        file: BackupLocation,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError>;
 
     fn recover(&self, dir: &Path, others: &[Survivor], lose_entries: u64) -> Result<Recovered, RecoverError>;
 
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError>;
+    fn replay(&self, dir: &Path, backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError>;
 }
 
 /// A node that runs.
@@ -94,7 +99,12 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory
         Box::pin(builder.start(self.0()).map_ok(Started::from))
     }
 
-    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+    fn restore(
+        &self,
+        file: BackupLocation,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
         quorate_node::recovery::restore(file, dir, id, self.0())
     }
 
@@ -102,7 +112,7 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> ServiceStorage<S> for InMemory
         quorate_node::recovery::recover(dir, others, lose_entries, self.0())
     }
 
-    fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, _: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         Ok(vec![quorate_node::divergence::replay(dir, self.0())?])
     }
 }
@@ -127,7 +137,12 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
         Box::pin(builder.start_on_disk(self.opener()).map_ok(Started::from))
     }
 
-    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+    fn restore(
+        &self,
+        file: BackupLocation,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
         quorate_node::recovery::restore_on_disk(file, dir, id, self.opener())
     }
 
@@ -135,7 +150,7 @@ impl<S: DiskStateMachine> ServiceStorage<Disk<S>> for DiskStorage<S> {
         quorate_node::recovery::recover_on_disk(dir, others, lose_entries, self.opener())
     }
 
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         Ok(vec![quorate_node::divergence::replay_on_disk(dir, backup, self.opener())?])
     }
 }
@@ -170,7 +185,12 @@ impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
         }))
     }
 
-    fn restore(&self, file: &Path, dir: &Path, id: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+    fn restore(
+        &self,
+        file: BackupLocation,
+        dir: &Path,
+        id: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
         self.0.restore(file, dir, id)
     }
 
@@ -178,7 +198,7 @@ impl<S: StateMachine> ServiceStorage<()> for WithOwnRoutes<S> {
         self.0.recover(dir, others, lose_entries)
     }
 
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         self.0.replay(dir, backup)
     }
 }
@@ -237,7 +257,12 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
         Box::pin((self.start)(builder).map_ok(started))
     }
 
-    fn restore(&self, _: &Path, _: &Path, _: NodeId) -> Result<(ClusterId, BackupInfo), BackupError> {
+    fn restore(
+        &self,
+        _: BackupLocation,
+        _: &Path,
+        _: NodeId,
+    ) -> Result<(ClusterId, BackupInfo), BackupError> {
         let cause =
             "groups are restored into a running cluster; start one, and use `group restore`".to_owned();
         Err(BackupError::NotRestored { what: "the backup".to_owned(), cause })
@@ -247,7 +272,7 @@ impl<S: StateMachine> ServiceStorage<S, Fleet<S>> for InGroups<S> {
         fleet::recover::<S>(dir, others, lose_entries)
     }
 
-    fn replay(&self, dir: &Path, _: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, _: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         let GroupStates::Memory(new_state) = &self.states else { return Err(ReplayError::GroupsOnDisk) };
         let new_state = new_state.clone();
         fleet::replay(dir, move |group| new_state(group))
@@ -295,7 +320,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceP
     fn restore(
         &self,
         _: StatePlace,
-        file: &Path,
+        file: BackupLocation,
         dir: &Path,
         id: NodeId,
     ) -> Result<(ClusterId, BackupInfo), BackupError> {
@@ -306,7 +331,7 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> Application for ServiceP
         self.storage.recover(dir, others, lose_entries)
     }
 
-    fn replay(&self, dir: &Path, backup: Option<&Path>) -> Result<Vec<Replay>, ReplayError> {
+    fn replay(&self, dir: &Path, backup: Option<BackupLocation>) -> Result<Vec<Replay>, ReplayError> {
         self.storage.replay(dir, backup)
     }
 }

@@ -17,6 +17,7 @@ use crate::fleet::operations::groups::GroupAdmin;
 use crate::fleet::operations::verify::outvoted_replicas;
 use crate::state::application::state_machine::StateMachine;
 use crate::storage::backup_file::{BackupError, BackupInfo, PartialBackup};
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::spool::Spool;
 use crate::storage::state_bytes::EncodedState;
 
@@ -183,6 +184,12 @@ impl Fleet<()> {
     #[doc(hidden)]
     pub async fn salvage(&self) -> Result<BoxStream<'static, Bytes>, BackupError> {
         Backups::new(&self.client).salvage().await
+    }
+
+    /// As [`partial_backup_to`](Self::partial_backup_to), but the backup counts only when the caller notes it. Not a stable API.
+    #[doc(hidden)]
+    pub async fn stage_backup(&self, file: BackupLocation) -> Result<PartialBackup, BackupError> {
+        Backups::new(&self.client).stage(file).await
     }
 
     /// Restores one group of a file. Not a stable API.

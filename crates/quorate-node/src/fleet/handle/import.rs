@@ -11,7 +11,8 @@ use crate::fleet::operations::backup::restore::Restored;
 use crate::fleet::operations::backup_writer::blocking;
 use crate::state::application::disk_state_machine::Failed;
 use crate::state::application::state_machine::StateMachine;
-use crate::storage::backup_file::{BackupError, open_file};
+use crate::storage::backup_file::BackupError;
+use crate::storage::backup_location::open_file;
 
 impl<S: StateMachine> Fleet<S> {
     /// Takes over the data of a single [`Node`](crate::Node): reads its [backup](crate::Node::backup_to) into `empty`, and creates the

@@ -22,6 +22,7 @@ use super::queries::Queries;
 use super::recovery::survivors::Recovery;
 use crate::fleet::client::timed::TimedClient;
 use crate::storage::backup_file::{BackupError, BackupFile, BackupInfo, PartialBackup};
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer};
 
 /// What a file is for.
@@ -73,12 +74,17 @@ impl Backups {
     }
 
     pub(crate) async fn partial_backup_to(&self, file: PathBuf) -> Result<PartialBackup, BackupError> {
-        let bytes = self.save(Saving::Partial, BackupCompletion::WhenStored).await?;
-        let backup = store(bytes, file, BackupFile::finish_partial).await?;
+        let backup = self.stage(file.into()).await?;
         if backup.missing.is_empty() {
             self.client.node.note_backup(Duration::ZERO);
         }
         Ok(backup)
+    }
+
+    /// Writes a partial backup that does not count yet.
+    pub(crate) async fn stage(&self, file: BackupLocation) -> Result<PartialBackup, BackupError> {
+        let bytes = self.save(Saving::Partial, BackupCompletion::WhenStored).await?;
+        store(bytes, file, BackupFile::finish_partial).await
     }
 
     /// Saves the groups that have lost their quorum.

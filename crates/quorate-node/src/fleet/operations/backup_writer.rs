@@ -21,6 +21,7 @@ use crate::fleet::store::replica_state::ReplicaHeader;
 use crate::node::Node;
 use crate::state::application::error::StateError;
 use crate::storage::backup_file::{BackupError, BackupFile};
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Encoder};
 use crate::storage::state_bytes::{PIECE_BYTES, StateBytes};
 
@@ -186,11 +187,12 @@ pub(crate) async fn store_replicas(
 /// Writes the bytes of a backup to a file, and ends it with `finish`.
 pub(crate) async fn store<T: Send + 'static>(
     mut bytes: BoxStream<'static, Bytes>,
-    path: PathBuf,
+    location: impl Into<BackupLocation>,
     finish: fn(BackupFile) -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
-    let name = path.clone();
-    let mut file = blocking(move || BackupFile::create(name)).await?;
+    let location = location.into();
+    let path = location.name().to_owned();
+    let mut file = blocking(move || BackupFile::create(location)).await?;
     loop {
         let mut batch = Vec::new();
         let path = path.clone();

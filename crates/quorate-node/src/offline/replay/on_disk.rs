@@ -24,6 +24,7 @@ use crate::state::replicated::ReplicatedState;
 use crate::state::replicated::apply::BATCH_ENTRIES_MAX;
 use crate::state::replicated::stores::{Prepared, StoreLocation};
 use crate::storage::audit_files::CHECKSUMS;
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::log::at_once;
 use crate::storage::state_folders::{STATE, StateFolders, has_state_on_disk};
 use crate::storage::{backup_file, log_only};
@@ -41,7 +42,7 @@ const SCRATCH: &str = "replay.tmp";
 /// [`ReplayError`].
 pub fn replay_on_disk<S: DiskStateMachine>(
     dir: impl AsRef<Path>,
-    backup: Option<&Path>,
+    backup: Option<BackupLocation>,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Replay, ReplayError> {
     let (dir, open) = (dir.as_ref(), Arc::new(open));
@@ -66,7 +67,7 @@ pub fn replay_on_disk<S: DiskStateMachine>(
 fn replay_in_scratch(
     dir: &Path,
     stopped: &mut Stopped,
-    backup: Option<&Path>,
+    backup: Option<BackupLocation>,
     location: &dyn Fn(&Path) -> StoreLocation,
 ) -> Result<Replay, ReplayError> {
     let impossible = |cause: String| Ok(Replay::impossible(None, cause));
@@ -75,7 +76,7 @@ fn replay_in_scratch(
             "the directory holds no state on disk; use that of a node which has run with one".to_owned(),
         );
     }
-    let backup = backup.map(backup_file::open).transpose()?;
+    let backup = backup.as_ref().map(backup_file::open).transpose()?;
     let info = backup.as_ref().map(|(_, _, info)| info);
     if info.is_some_and(|info| info.cluster_id.is_some() && info.cluster_id != stopped.survivor.cluster_id) {
         return Err(ReplayError::failed("the backup is of another cluster; give one of this node's cluster"));

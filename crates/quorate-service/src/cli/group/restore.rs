@@ -10,23 +10,23 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use quorate::rt::nonpoison::Mutex;
 use quorate_host::Host;
-use quorate_host::fs::File;
 use quorate_node::NodeId;
 use quorate_node::fleet::{
     EncodedState, GroupId, GroupRestore, Origin, RestoreOptions, Restored, SavedGroup, SavedGroups,
 };
 use quorate_node::recovery::BackupFile;
-use quorate_node::secret::shown_file;
 
 use super::list;
 use crate::api::Done;
 use crate::cli::admin::{TIMEOUT, this_node};
 use crate::cli::exit::{Exit, Failure};
+use crate::cli::input_file::InputFile;
 use crate::cli::output::{self, thousands};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, backup, balance};
 use crate::client::Client;
 use crate::groups::{GroupsReply, PIECE_BYTES, RestoreGroup, RestoreTokens, StatePiece};
+use crate::paths::path_or_stream;
 
 /// Timeout for the restore of one group, until it has reached all its nodes.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -36,8 +36,8 @@ const NAMED_MAX: usize = 100;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RestoreArgs {
-    /// The file of `backup`, or of `group recover`
-    #[arg(long, value_name = "FILE")]
+    /// The file of `backup`, or of `group recover`; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     from: PathBuf,
     /// Restore only these groups, and no access tokens
     #[arg(value_name = "ID")]
@@ -86,7 +86,7 @@ struct RestoreProgress {
 pub(super) async fn recover(global: &Global, to: PathBuf) -> Result<(), Failure> {
     SavedGroups::refuse_existing(to.clone()).await?;
     backup::await_quorum(global).await?;
-    backup::download_from(global, "/v1/admin/survivors", &to, BackupFile::finish).await?;
+    backup::download_from(global, "/v1/admin/survivors", &to.as_path().into(), BackupFile::finish).await?;
     restore(global, RestoreArgs { from: to, ..RestoreArgs::default() }).await
 }
 
@@ -102,7 +102,9 @@ pub(super) async fn restore(global: &Global, args: RestoreArgs) -> Result<(), Fa
 
     let mut line = ProgressLine::new(global);
     line.step("verifying the file");
-    let saved = SavedGroups::open(args.from.clone()).await?;
+    let from = args.from.clone();
+    let file = Host::default().blocking(move || InputFile::open(&from)?.into_backup()).await??;
+    let saved = SavedGroups::open(file).await?;
     let origin = saved.origin;
     let metadata = saved.metadata.clone();
 
@@ -199,9 +201,10 @@ fn check_named(missing: &BTreeSet<GroupId>, unchanged: &[GroupId]) -> Result<(),
 
 /// Sends the file to one node, which divides it.
 pub(super) async fn import(global: &Global, from: PathBuf) -> Result<(), Failure> {
-    let name = shown_file(&from).display().to_string();
+    let mut file = Host::default().blocking(move || InputFile::open(&from)).await??;
+    file.refuse_terminal()?;
+    let name = file.name().display().to_string();
     let unread = |error: io::Error| Failure::new(Exit::Failed, "io", format!("cannot read {name}: {error}"));
-    let mut file = Host::default().blocking(move || File::open(from)).await?.map_err(unread)?;
     let client = this_node(global)?.with_timeout(global.timeout(RESTORE_TIMEOUT));
     let mut line = ProgressLine::new(global);
     line.step("sending the file");

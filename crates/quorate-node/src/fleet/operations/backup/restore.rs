@@ -35,7 +35,8 @@ use crate::offline::restore::GAP_RANDOM;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::fingerprint::mix;
 use crate::state::application::state_machine::StateMachine;
-use crate::storage::backup_file::{BackupError, BackupFile, open_file};
+use crate::storage::backup_file::{BackupError, BackupFile};
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::group_backup_file::{BackupRecord, BackupTrailer, Decoder, Verified, verify};
 use crate::storage::replace::Recovered;
 use crate::storage::state_bytes::{EncodedState, StateBytes};
@@ -574,14 +575,15 @@ pub(super) fn not_restored(what: String, error: &GroupError) -> BackupError {
 
 impl SavedGroups {
     /// Opens a file, and verifies all of it.
-    pub async fn open(path: PathBuf) -> Result<Self, BackupError> {
+    pub async fn open(location: impl Into<BackupLocation>) -> Result<Self, BackupError> {
+        let location = location.into();
         blocking(move || {
-            let file = open_file(&path)?;
+            let (path, file) = (location.name(), location.open()?);
             let Verified {
                 end: BackupTrailer { groups, lost, sealed, stateless, truncated }, missing, ..
-            } = verify(&path, file.clone())?;
-            let (decoder, head, metadata) = Decoder::open(&path, file.clone())?;
-            let decoders = [decoder, Decoder::open(&path, file)?.0];
+            } = verify(path, file.clone())?;
+            let (decoder, head, metadata) = Decoder::open(path, file.clone())?;
+            let decoders = [decoder, Decoder::open(path, file)?.0];
 
             let origin = Origin {
                 cluster_id: head.cluster_id,

@@ -1,12 +1,12 @@
 //! Reads the states in a backup of any kind, without a cluster.
 
 use std::io::Read;
-use std::path::Path;
 
 use crate::fleet::model::types::GroupId;
 use crate::fleet::operations::backup_writer::SavedGroup;
 use crate::offline::restore::read_backup_with;
-use crate::storage::backup_file::{BackupError, open_file};
+use crate::storage::backup_file::BackupError;
+use crate::storage::backup_location::BackupLocation;
 use crate::storage::group_backup_file::{BackupRecord, Decoder, has_groups, verify};
 
 /// Verifies a backup, and passes the application's snapshot of each state to `read`: with its group, or with `None` for the backup of a
@@ -16,12 +16,13 @@ use crate::storage::group_backup_file::{BackupRecord, Decoder, has_groups, verif
 ///
 /// [`BackupError`], and the first error of `read`.
 pub fn read_saved_states<E: From<BackupError>>(
-    path: &Path,
+    backup: impl Into<BackupLocation>,
     mut read: impl FnMut(Option<GroupId>, &mut dyn Read) -> Result<(), E>,
 ) -> Result<Vec<GroupId>, E> {
-    let file = open_file(path)?;
+    let backup = backup.into();
+    let (path, file) = (backup.name(), backup.open()?);
     if !has_groups(&file) {
-        read_backup_with(path, |state| Ok(read(None, state)))?.0?;
+        read_backup_with(BackupLocation::opened(path, file), |state| Ok(read(None, state)))?.0?;
         return Ok(Vec::new());
     }
 

@@ -40,7 +40,8 @@ use crate::fleet::operations::backup_writer::{
 use crate::fleet::operations::queries::SilentNodes;
 use crate::fleet::runtime::driver::DriverRequest;
 use crate::fleet::runtime::driver::superseded::Superseded;
-use crate::storage::backup_file::{BackupError, BackupFile, open_file};
+use crate::storage::backup_file::{BackupError, BackupFile};
+use crate::storage::backup_location::open_file;
 use crate::storage::group_backup_file::{BackupHeader, BackupRecord, BackupTrailer, Decoder};
 use crate::storage::join_file;
 use crate::util::backoff::Backoff;

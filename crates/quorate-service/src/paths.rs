@@ -1,0 +1,124 @@
+//! Checks each path that an operator gives, in an argument or in the configuration.
+//!
+//! Nearly any text is a valid path. So without this check, a URL or a variable that no shell has expanded becomes the name of a new folder,
+//! and the command reports success.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use quorate_host::fs;
+
+/// The name for standard input, and for standard output.
+pub(crate) const STREAM: &str = "-";
+
+/// Why a text is not accepted as a path. The text is not part of the error, because it may be secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PathError {
+    /// It is empty.
+    #[error("the path is empty; check the variable that it comes from")]
+    Empty,
+    /// It begins with a scheme, such as `s3://`.
+    #[error(
+        "this is a URL, and not a path on this machine; give a local path, or use a program such as rclone for the transfer"
+    )]
+    Url,
+    /// It holds `$NAME`, `${NAME}` or `$(NAME)`, and nothing has that name.
+    #[error("the path has a variable that was not expanded; write its value instead")]
+    Variable,
+    /// It is `-`, but a directory is needed, or a file that is opened again later.
+    #[error("this needs a path, and cannot be standard input or output; for a file of that name, write ./-")]
+    Stream,
+}
+
+/// The `value_parser` for a directory, or for a file that is opened more than once. It refuses an empty path, a URL, a variable that was
+/// not expanded, and `-`. It replaces `~` by the home directory.
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().try_map(|text: OsString| check(Path::new(&text)))
+}
+
+/// As [`path`], but accepts `-`. For the name of an [`InputFile`](crate::extension::cli::InputFile) or an
+/// [`OutputFile`](crate::extension::cli::OutputFile).
+pub fn path_or_stream() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new()
+        .try_map(|text: OsString| if text == STREAM { Ok(text.into()) } else { check(Path::new(&text)) })
+}
+
+/// Checks a path as [`path`] does. Blocks.
+pub(crate) fn check(path: &Path) -> Result<PathBuf, PathError> {
+    let text = path.to_string_lossy();
+    if text.trim().is_empty() {
+        return Err(PathError::Empty);
+    }
+    if text == STREAM {
+        return Err(PathError::Stream);
+    }
+    if is_url(&text) {
+        return Err(PathError::Url);
+    }
+
+    // Folders may have such names on purpose, and 0.1.5 has created some for data that must still open.
+    let path = at_home(path);
+    let is_variable =
+        |part: &&Path| part.file_name().is_some_and(|name| has_variable(&name.to_string_lossy()));
+    match path.ancestors().find(is_variable) {
+        Some(part) if !fs::exists(part) => Err(PathError::Variable),
+        _ => Ok(path),
+    }
+}
+
+fn is_url(text: &str) -> bool {
+    let is_scheme = |scheme: &str| {
+        scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+            && scheme.chars().all(|next| next.is_ascii_alphanumeric() || "+-.".contains(next))
+    };
+    text.trim_start().split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+}
+
+fn has_variable(name: &str) -> bool {
+    let begins_variable = |first: char| first.is_ascii_alphabetic() || "_{(".contains(first);
+    name.split('$').skip(1).any(|rest| rest.starts_with(begins_variable))
+}
+
+/// Replaces `~` at the beginning of a path by the home directory, as shells do for most arguments. A folder of that name that
+/// exists is kept.
+fn at_home(path: &Path) -> PathBuf {
+    match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) if !fs::exists("~") => home.join(rest),
+        _ => path.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_meant_as_a_path_is_refused() {
+        for (text, error) in [
+            ("", PathError::Empty),
+            (" ", PathError::Empty),
+            ("-", PathError::Stream),
+            ("s3://bucket/backups", PathError::Url),
+            ("git+ssh://host/file", PathError::Url),
+            ("${STATE_DIRECTORY}/node", PathError::Variable),
+            ("/backups/$(date +%F).backup", PathError::Variable),
+            ("data-$ID", PathError::Variable),
+        ] {
+            assert_eq!(check(Path::new(text)), Err(error), "{text}");
+        }
+        for text in ["./-", "./s3://bucket", "a:b", "/mnt/c$/backups", "costs-5$", "$1", "a~"] {
+            assert_eq!(check(Path::new(text)), Ok(text.into()));
+        }
+    }
+
+    #[test]
+    fn a_folder_that_exists_may_look_like_a_variable() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join("${STATE_DIRECTORY}");
+        fs::create_dir(&folder).unwrap();
+        assert_eq!(check(&folder.join("new")), Ok(folder.join("new")));
+        assert_eq!(check(&folder.join("$NEW")), Err(PathError::Variable));
+    }
+}
