@@ -1,5 +1,7 @@
 //! Options of the command `serve`, from flags and from a TOML file with the same names.
 
+mod file;
+
 use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -13,10 +15,7 @@ use quorate_node::membership::id_on_machine;
 use quorate_node::secret::{HIDDEN, shown, shown_file};
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, Node, input};
-use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
-
-use crate::secret::without_value;
 
 /// Default address to listen on for clients.
 pub const LISTEN: &str = "127.0.0.1:7400";
@@ -71,7 +70,7 @@ pub struct Options {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<PathBuf>,
     /// Where this node keeps its state [default: as before; a new node keeps it in memory]
-    #[arg(long, value_name = "PLACE", help_heading = "This node")]
+    #[arg(long, value_name = "PLACE", ignore_case = true, help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<StatePlace>,
     /// Address to listen on for clients [default: 127.0.0.1:7400]
@@ -306,21 +305,40 @@ pub enum ConfigError {
         /// The I/O error.
         error: std::io::Error,
     },
-    /// The file is not TOML, or a value has the wrong type.
-    #[error("{}: {}", path.display(), error.to_string().trim_end())]
+    /// The file is not TOML.
+    #[error("{}: TOML parse error at line {line}: {cause}", path.display())]
     Syntax {
         /// The file.
         path: PathBuf,
-        /// The parse error.
-        error: Box<toml::de::Error>,
+        /// Number of the line. The first one is 1.
+        line: usize,
+        /// What the parser expected, without the text of the line.
+        cause: String,
     },
+    /// The file has a value that its option does not accept.
+    #[error("{}: invalid value of {key} at line {line}: {cause}", path.display())]
+    Value {
+        /// The file.
+        path: PathBuf,
+        /// Number of the line. The first one is 1.
+        line: usize,
+        /// The option.
+        key: String,
+        /// What the option accepts.
+        cause: String,
+    },
+    /// A flag beside the file has a path that is not UTF-8.
+    #[error(
+        "a path on the command line is not UTF-8: rename it, or give all options as flags, without --config"
+    )]
+    FlagNotUtf8,
     /// The file has an unknown key.
     #[error(
         "{}: there is no option {key:?}{}",
         path.display(),
         match upgrade_step(key) {
             Some(step) => format!(" any more: {step}"),
-            None => suggestion.map(|name| format!(": did you mean {name:?}?")).unwrap_or_default(),
+            None => suggestion.as_ref().map(|name| format!(": did you mean {name:?}?")).unwrap_or_default(),
         }
     )]
     UnknownKey {
@@ -329,7 +347,7 @@ pub enum ConfigError {
         /// The key.
         key: String,
         /// The most similar option.
-        suggestion: Option<&'static str>,
+        suggestion: Option<String>,
     },
     /// An option is set in the file and on the command line.
     #[error("{key} is given in {} and as --{key}: remove one of them", path.display())]
@@ -404,26 +422,7 @@ impl Options {
     ///
     /// [`ConfigError`] for the first problem found.
     pub fn with_text(self, path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let text = text.trim_start_matches(input::MARK);
-        let syntax = |error| ConfigError::Syntax { path: path.to_owned(), error: without_text(error, text) };
-        let mut table: toml::Table = toml::from_str(text).map_err(syntax)?;
-        if let Some(key) = table.keys().find(|key| !NAMES.contains(&key.as_str())) {
-            let (path, key) = (path.to_owned(), shown(key).to_owned());
-            let suggestion = closest(&key);
-            return Err(ConfigError::UnknownKey { path, key, suggestion });
-        }
-        if let Some(join) = table.get("join").and_then(listed) {
-            table.insert("join".to_owned(), join.into());
-        } else {
-            // Check the types here, while the parser still knows the line of each value.
-            toml::from_str::<Self>(text).map_err(syntax)?;
-        }
-        for (key, value) in toml::Table::try_from(self).unwrap_or_default() {
-            if table.insert(key.clone(), value).is_some() {
-                return Err(ConfigError::GivenTwice { path: path.to_owned(), key });
-            }
-        }
-        table.try_into().map_err(syntax)
+        file::add(self, path, text.trim_start_matches(input::MARK))
     }
 
     /// Fills in defaults and validates the options.
@@ -547,17 +546,6 @@ fn read_file(path: &Path) -> Result<String, ConfigError> {
         .map_err(|error| ConfigError::Read { path: shown_file(path).to_owned(), error })
 }
 
-/// An error of the parser without the line and the value that it would show: they may be secret, or the file may be a key.
-fn without_text(mut error: toml::de::Error, text: &str) -> Box<toml::de::Error> {
-    let before = error.span().and_then(|span| text.get(..span.start));
-    let line = before.map(|before| format!(" at line {}", before.split('\n').count())).unwrap_or_default();
-    // Without its input, the error names the option instead.
-    error.set_input(None);
-    let cause = error.to_string().replacen(error.message(), &without_value(error.message()), 1);
-    let cause = cause.trim_end().replace('\n', " ");
-    Box::new(toml::de::Error::custom(format!("TOML parse error{line}: {cause}")))
-}
-
 fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, ConfigError> {
     match (id, machine) {
         (Some(_), Some(_)) => Err(Invalid::Conflict { first: "id", second: "machine" }.into()),
@@ -584,12 +572,6 @@ fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, Conf
     list.map(|text| address(name, &text).map(|_| text)).collect()
 }
 
-/// An array of texts as one text with commas.
-fn listed(value: &toml::Value) -> Option<String> {
-    let texts: Option<Vec<&str>> = value.as_array()?.iter().map(toml::Value::as_str).collect();
-    Some(texts?.join(","))
-}
-
 /// Replaces `~` at the beginning of a path by the home directory, as shells do for most arguments. A folder of that name that
 /// exists is kept.
 fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
@@ -612,50 +594,6 @@ fn default_peer_listen(data: &Path) -> String {
         Err(_) => PEER_LISTEN.to_owned(),
     }
 }
-
-/// Names of all options in the file.
-const NAMES: &[&str] = &[
-    "id",
-    "machine",
-    "data",
-    "state",
-    "listen",
-    "peer-listen",
-    "advertise",
-    "peer-advertise",
-    "zone",
-    "priority",
-    "log-only",
-    "memory-mib",
-    "join",
-    "learner",
-    "heartbeat-ms",
-    "election-min-ms",
-    "election-max-ms",
-    "request-timeout-ms",
-    "snapshot-every",
-    "snapshot-keep",
-    "skip-entry",
-    "accept-command-type",
-    "backup-every",
-    "backup-keep",
-    "backup-to",
-    "cert",
-    "key",
-    "admin-token",
-    "without-https",
-    "without-tokens",
-    "peer-cert",
-    "peer-key",
-    "peer-ca",
-    "peer-crl",
-    "insecure-peers",
-    "trace-to",
-    "trace-one-in",
-    "verify-every",
-    "hold-cluster-version",
-    "without-cache-flush",
-];
 
 /// Sets an option of the node, if it is given.
 fn given<T>(builder: Builder, value: Option<T>, set: impl FnOnce(Builder, T) -> Builder) -> Builder {
@@ -723,21 +661,21 @@ fn schedule(
 
 /// Parses `--verify-every`. Returns `None` for `never`.
 fn verify_interval(text: &str) -> Result<Option<Duration>, ConfigError> {
-    if text == "never" {
+    if text.eq_ignore_ascii_case("never") {
         return Ok(None);
     }
     let invalid = || ConfigError::Interval { name: "verify-every", value: shown(text).to_owned() };
     interval(text).map(Some).ok_or_else(invalid)
 }
 
-/// Parses a number with a unit, such as `90s`, `5m`, `1h` or `7d`.
+/// Parses a number with a unit, such as `90s`, `5m`, `1h` or `7d`. The unit may be a capital, except for `M`, which elsewhere means months.
 pub fn interval(text: &str) -> Option<Duration> {
     let (at, unit) = text.char_indices().next_back()?;
     let seconds = match unit {
-        's' => 1,
+        's' | 'S' => 1,
         'm' => 60,
-        'h' => 3600,
-        'd' => 86_400,
+        'h' | 'H' => 3600,
+        'd' | 'D' => 86_400,
         _ => return None,
     };
     let number: u32 = text.get(..at)?.parse().ok().filter(|number| *number > 0)?;
@@ -753,31 +691,6 @@ pub(crate) fn upgrade_step(option: &str) -> Option<&'static str> {
         }
         _ => None,
     }
-}
-
-/// Returns the most similar option, if it is similar enough to suggest.
-fn closest(key: &str) -> Option<&'static str> {
-    let key = key.replace('_', "-").to_lowercase();
-    let (distance, name) = NAMES.iter().map(|&name| (distance(&key, name), name)).min()?;
-    (distance <= name.len().div_ceil(3)).then_some(name)
-}
-
-/// Levenshtein distance: characters to insert, delete or replace to turn one text into the other.
-fn distance(from: &str, to: &str) -> usize {
-    let mut row: Vec<usize> = (0..=to.chars().count()).collect();
-    for (above, a) in from.chars().enumerate() {
-        let mut left = above.saturating_add(1);
-        let mut corner = above;
-        let mut next = vec![left];
-        for (b, &up) in to.chars().zip(row.iter().skip(1)) {
-            let replaced = corner.saturating_add(usize::from(a != b));
-            left = replaced.min(left.saturating_add(1)).min(up.saturating_add(1));
-            corner = up;
-            next.push(left);
-        }
-        row = next;
-    }
-    row.last().copied().unwrap_or(0)
 }
 
 /// Parses the address of a node: `host:port` or `http://host:port/`.
@@ -829,14 +742,9 @@ fn reachable(
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory as _, Parser as _};
+    use clap::Parser as _;
 
     use super::*;
-
-    fn flags() -> Vec<String> {
-        let command = Options::command();
-        command.get_arguments().filter_map(|flag| flag.get_long()).map(str::to_owned).collect()
-    }
 
     fn given(flags: &str) -> Options {
         Options::try_parse_from(std::iter::once("serve").chain(flags.split_whitespace())).unwrap()
@@ -856,7 +764,6 @@ mod tests {
 
     #[test]
     fn flags_and_file_have_the_same_names() {
-        assert_eq!(flags(), NAMES);
         let text = "id = 1\ndata = \"d\"\nstate = \"disk\"\nlisten = \"l:1\"\npeer-listen = \"p:1\"\nadvertise = \"a:1\"\n\
              peer-advertise = \"b:1\"\njoin = \"b:1,c:1\"\nlearner = true\nheartbeat-ms = 1\nelection-min-ms = 5\n\
              election-max-ms = 9\nrequest-timeout-ms = 7\nsnapshot-every = 8\nsnapshot-keep = 3\n\
