@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use self::bootstrap::Bootstrapping;
 use crate::api::builder::Builder;
 use crate::api::error::{JoinError, MembershipError, StopReason};
-use crate::api::member::ClusterId;
+use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::membership_change::MembershipChange;
 use crate::cluster::foreign_nodes::ForeignNodes;
 use crate::cluster::local_member::LocalMember;
@@ -196,11 +196,20 @@ impl Joining {
                 // node. The next leader would then never contact it.
                 return Ok((addr, cluster));
             }
+            if let Some(cluster) = self.cluster_if_leader_of(|_, member| member.peer_addr == addr) {
+                // A repeated join. The member at this address may be down, and could only name this node as the leader.
+                return Ok((addr, cluster));
+            }
             let asked = Instant::now();
             let cause = match self.attempt(&addr, intent, deadline).await? {
                 Ok(Ok(cluster_id)) => return Ok((addr, cluster_id)),
                 Err(PeerCallError::Redirect(Redirect { leader: next, cause })) => {
-                    // The named leader may be this node itself, if it led before it lost its disk.
+                    // The address is another name of a member, and the handshake has compared the clusters.
+                    let named = next.as_ref().map(|next| next.0).filter(|id| *id == self.local.id());
+                    if let Some(cluster) = self.cluster_if_leader_of(|id, _| Some(id) == named) {
+                        return Ok((addr, cluster));
+                    }
+                    // The named leader may also be this node if it led before it lost its disk.
                     let next = next.map(|next| next.1.peer_addr);
                     leader = next.filter(|addr| *addr != self.local.member().peer_addr);
                     cause
@@ -261,6 +270,14 @@ impl Joining {
     /// Whether this node knows itself as a member.
     fn is_member(&self) -> bool {
         self.local.metrics().membership_config.get_node(&self.local.id()).is_some()
+    }
+
+    /// The cluster of this node, if this node leads it with a quorum, and a member matches. Such a node has nothing left to join.
+    fn cluster_if_leader_of(&self, matches: impl Fn(NodeId, &Member) -> bool) -> Option<ClusterId> {
+        let metrics = self.local.metrics();
+        let leads = self.leadership.confirmed(&metrics) == Some(self.local.id()) && self.is_member();
+        let has_match = metrics.membership_config.nodes().any(|(id, member)| matches(*id, member));
+        self.local.cluster_id().filter(|_| leads && has_match)
     }
 
     /// Sends one join request.

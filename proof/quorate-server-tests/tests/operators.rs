@@ -40,6 +40,17 @@ fn members_are_added_replaced_and_removed_and_the_number_of_copies_stays() {
 }
 
 #[test]
+fn init_succeeds_on_each_node_of_a_cluster_and_creates_no_other() {
+    let cluster = Cluster::of(&[""; 2]);
+    cluster.ok(1, "init", "nothing has changed");
+    cluster.ok(2, "init", "already belongs to cluster");
+    // This node has not joined yet.
+    cluster.serve(3, "--join 127.0.1.1:7500");
+    cluster.ok(3, "init --json", r#""bootstrapped_here":false"#);
+    cluster.until("three voters", || cluster.voters().len() == 3);
+}
+
+#[test]
 fn the_status_notices_addresses_of_different_clusters() {
     let cluster = Cluster::of(&[""; 2]);
     cluster.serve(3, "");

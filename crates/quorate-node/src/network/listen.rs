@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::address::log_bound_address;
 use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::network::security::Security;
@@ -40,6 +41,7 @@ pub(crate) async fn listen(options: &Builder, security: &Security) -> Result<(Li
     if matches!(security, Security::Plain) && !options.insecure_peers && !bound.ip().is_loopback() {
         return Err(StartError::Insecure { addr: addr.clone() });
     }
+    log_bound_address("members", addr, bound);
     if let Some(advertised) = &options.advertise_addr {
         return Ok((listener, advertised.clone()));
     }

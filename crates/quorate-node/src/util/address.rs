@@ -1,7 +1,7 @@
 //! Validates addresses and limits their length, because members' addresses enter the log, and each later change of the members repeats
 //! them.
 
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, SocketAddr};
 
 use crate::api::error::ConfigError;
 use crate::util::secret::shown;
@@ -22,6 +22,24 @@ pub fn check_address(name: &'static str, addr: &str) -> Result<(), ConfigError> 
     let is_valid = addr.len() <= ADDRESS_BYTES_MAX
         && addr.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok());
     if is_valid { Ok(()) } else { Err(ConfigError::Address { name, addr: message(shown(addr)) }) }
+}
+
+/// Logs the address that a host name was bound to. `listens_for` is "members" or "clients".
+///
+/// Debian maps the name of a machine to 127.0.1.1. A node that listens on that name runs, but no other machine reaches it.
+pub fn log_bound_address(listens_for: &str, name: &str, bound: SocketAddr) {
+    if name.parse::<SocketAddr>().is_ok() {
+        return;
+    }
+    if bound.ip().is_loopback() && !name.to_ascii_lowercase().starts_with("localhost:") {
+        tracing::warn!(
+            %name, %bound,
+            "the name resolves to a loopback address, so only {listens_for} on this machine can connect; for other machines, listen \
+             on an IP address, or correct the name in /etc/hosts"
+        );
+    } else {
+        tracing::info!(%name, %bound, "listening for {listens_for}");
+    }
 }
 
 /// Checks the address for clients. Only the application knows its form, which may be a URL.

@@ -124,13 +124,13 @@ async fn two_clusters_do_not_merge() {
     assert_eq!((ours.servers[0].status().await.node.term, theirs.servers[0].status().await.node.term), terms);
 }
 
-/// `init` is idempotent, and fails on a node that joined a cluster.
+/// `init` is idempotent, also on a node that joined a cluster.
 #[tokio::test]
 async fn init_where_it_is_not_needed() {
     let cluster = Cluster::of(2).await;
     cluster.servers[0].ok(&["init"]).await;
-    let said = cluster.servers[1].fails(1, &["init"]).await;
-    assert!(said.contains("belongs to cluster"), "{said}");
+    let said = cluster.servers[1].ok(&["init"]).await;
+    assert!(said.contains("already belongs to cluster"), "{said}");
 }
 
 /// Client port and peer port mixed up.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_node::NodeId;
-use quorate_node::membership::{AttributesChange, MemberKind, QuorumRule};
+use quorate_node::membership::{AttributesChange, ClusterId, MemberKind, QuorumRule};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -124,16 +124,40 @@ pub enum MemberCommand {
     Refill(verify::RefillArgs),
 }
 
+/// Makes sure that the node has a cluster. Automation may run it again, and on each node.
 pub(crate) async fn init(global: &Global) -> Result<(), Failure> {
     let client = this_node(global)?;
     let before = client.status(false).await?.node;
     let patient = client.with_timeout(global.timeout(OTHERS_TIMEOUT));
-    let Done { .. } = patient.admin("init", &json!({})).await?;
-    let what = match before.cluster_id {
-        None => "bootstrapped a cluster, and is its leader".to_owned(),
-        Some(cluster) => format!("already bootstrapped cluster {cluster}; nothing has changed"),
+    let bootstrapped = patient.admin("init", &json!({})).await;
+    let bootstrapped_here = bootstrapped.is_ok();
+    let what = match (bootstrapped, before.cluster_id) {
+        (Ok(Done { .. }), None) => "bootstrapped a cluster, and is its leader".to_owned(),
+        (Ok(_), Some(cluster)) => format!("already bootstrapped cluster {cluster}; nothing has changed"),
+        (Err(error), _) => {
+            let has_cluster = matches!(&error, ClientError::Refused(body)
+                if matches!(body.code.as_str(), "already_initialized" | "others_have_cluster"));
+            let joined =
+                if has_cluster { joined_cluster(&client, global.timeout(TIMEOUT)).await } else { None };
+            format!("already belongs to cluster {}; no new cluster was bootstrapped", joined.ok_or(error)?)
+        }
     };
-    done(global, &format!("node {} {what}", before.id))
+    if global.json {
+        return output::json(&json!({ "ok": true, "bootstrapped_here": bootstrapped_here }));
+    }
+    output::line(&format!("node {} {what}", before.id))
+}
+
+/// Waits until a node has joined the cluster of the nodes in its `--join`. It does so by itself, unless that cluster rejects it.
+async fn joined_cluster(client: &Client, timeout: Duration) -> Option<ClusterId> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let cluster = client.status(false).await.ok()?.node.cluster_id;
+        if cluster.is_some() || Instant::now() >= deadline {
+            return cluster;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 pub(crate) async fn join(global: &Global, args: JoinArgs) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::memory::MEMORY_MIN;
 use quorate_host::{Host, Listener};
+use quorate_node::address::log_bound_address;
 use quorate_node::membership::JoinError;
 use quorate_node::show::quoted;
 use quorate_node::tls::ServerTls;
@@ -210,6 +211,7 @@ async fn serve(
         () = &mut end => return Ok(None),
     };
     let local = listener.address;
+    log_bound_address("clients", &settings.listen, local);
     exposure::check(application.name(), local, options, settings)?;
     let client_addr = client_addr(settings, local);
     // Start the server before the node: reading a long log takes minutes, and health checks must work during that time.

@@ -419,15 +419,17 @@ impl World {
         let request =
             Request::new(self.machine(number).addresses[0], ("GET", "/v1/status", ""), "", ANSWER_MAX);
         let done = self.command(&["init"], &[number])?;
+        // The command also succeeds on a node that has joined a cluster.
+        let has_bootstrapped = done.is_ok() && !done.output.contains(r#""bootstrapped_here":false"#);
         let status = self.backend.network().exchange(&request).ok();
         let text = |name: &str| Some(status.as_ref()?.body.pointer(name)?.as_str()?.to_owned());
         if let (Some(uid), Some(cluster)) = (text("/node/uid"), text("/node/cluster_id"))
-            && done.is_ok()
+            && has_bootstrapped
             && !self.model.knows(&cluster)
         {
             self.model.begins(&cluster, &uid, None);
         }
-        Ok(done.is_ok())
+        Ok(has_bootstrapped)
     }
 
     fn hurry(&mut self, haste: Haste) -> Result<bool, Trouble> {
