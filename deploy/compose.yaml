@@ -26,7 +26,7 @@ services:
       - sh
       - -ec
       - |
-        test -e /tls/ca.key || quorate tls init --dir /tls
+        quorate tls init --dir /tls
         quorate tls issue 1 2 3 --dir /tls --host node1,node2,node3,localhost,127.0.0.1
         umask 077
         test -s /tls/admin.token || head -c 32 /dev/urandom | sha256sum | cut -c 1-64 > /tls/admin.token

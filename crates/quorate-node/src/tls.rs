@@ -44,14 +44,17 @@
 //! # Rotation
 //!
 //! A node reads the files again every five seconds, and on [`Node::reload_tls`](crate::Node::reload_tls). It checks new
-//! files before it uses them. If they are unusable, it logs a warning, raises an alarm, and continues with the old
+//! files before it uses them. If they are unusable or not valid now, it logs a warning, raises an alarm, and continues with the old
 //! ones. Otherwise it makes new connections, and then closes those old ones whose certificate is no longer trusted.
 //!
 //! To change the CA, first put the old and the new one in the `ca` file of every node, then replace the certificates, and
 //! then remove the old CA. With a revocation list, the file needs one list for each CA.
 
+mod algorithms;
 mod authority;
 mod clients;
+mod credentials;
+mod expiry;
 mod files;
 mod formats;
 mod peers;
@@ -65,11 +68,13 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
-pub use self::authority::{Authority, Issued};
+pub use self::authority::{Authority, AuthorityError, Issued};
 pub use self::clients::{ClientTls, SecureStream, ServerTls};
-pub(crate) use self::files::CertificateExpiry;
+pub(crate) use self::expiry::CertificateExpiry;
 pub use self::files::{TlsError, TlsFiles};
+pub use self::formats::FILE_BYTES_MAX;
 pub(crate) use self::peers::{PeerConnector, PeerTls};
+pub use self::revocation::Revocations;
 use quorate_host::Host;
 
 /// Interval at which the files are read again, and time for requests to finish before their connection is closed.
@@ -124,6 +129,14 @@ fn describe(error: &rustls::Error) -> String {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
             "the certificate is from an authority that is not trusted here".to_owned()
         }
+        Error::InvalidCertificate(CertificateError::UnsupportedSignatureAlgorithmContext {
+            signature_algorithm_id,
+            ..
+        }) => algorithms::unsupported_signature(signature_algorithm_id, None),
+        Error::InvalidCertificate(CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+            signature_algorithm_id,
+            public_key_algorithm_id,
+        }) => algorithms::unsupported_signature(signature_algorithm_id, Some(public_key_algorithm_id)),
         _ if text.contains("CaUsedAsEndEntity") => {
             "the certificate is that of an authority; create another one for the server, with CA:FALSE"
                 .to_owned()

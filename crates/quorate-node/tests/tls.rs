@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use quorate_host::{Host, fs};
 use quorate_node::monitoring::Role;
-use quorate_node::tls::{Authority, ServerTls, TlsFiles};
+use quorate_node::tls::{Authority, AuthorityError, ServerTls, TlsFiles};
 use quorate_node::{AlarmKind, Builder, Node, NodeId, StartError};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -17,6 +17,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 
 use crate::common::{Place, Words, add, copy, numbered, text_of, until, within, words, world};
+
+const HOUR_MS: i64 = 3600 * 1000;
 
 /// The certificates of a cluster, in files that a test can replace.
 struct Certificates {
@@ -340,13 +342,10 @@ async fn certificates_show_when_they_expire() {
     };
     assert_eq!((days_left(), alarms()), (vec![30, 0], vec![]));
 
-    issue(0);
-    node.reload_tls().await.unwrap();
-    // It is valid only until the end of this second.
-    let texts = ["expires in 0 days", "has expired, so new connections fail"];
-    let (texts, seen) =
-        (texts.map(|text| format!("the HTTPS certificate {text}; issue a new one")), alarms());
-    assert!(texts.iter().any(|text| seen == [text.as_str()]), "{seen:?}");
+    world::machine().set_wall_clock_offset(23 * HOUR_MS);
+    assert_eq!(alarms(), ["the HTTPS certificate expires in 0 days; issue a new one"]);
+    world::machine().set_wall_clock_offset(25 * HOUR_MS);
+    assert_eq!(alarms(), ["the HTTPS certificate has expired, so new connections fail; issue a new one"]);
     issue(100);
     node.reload_tls().await.unwrap();
     assert_eq!((days_left(), alarms()), (vec![30, 100], vec![]));
@@ -365,8 +364,9 @@ async fn clients_may_use_tls_1_2_and_files_may_be_in_der() {
         fs::write(file, PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap().secret_der()).unwrap();
     }
     let authority = Authority::open(&ca_key).unwrap();
-    assert!(authority.revoke_files(&[&cert]).unwrap().contains("X509 CRL"));
-    let error = authority.revoke_files(&[&key]).unwrap_err();
+    let mut list = authority.revocations(&certificates.path("crl")).unwrap();
+    list.add(&cert, &fs::read(&cert).unwrap()).unwrap();
+    let error = list.add(&key, &fs::read(&key).unwrap()).unwrap_err().to_string();
     assert!(error.ends_with("https.der: it holds no certificate, but a private key"), "{error}");
 
     let server = ServerTls::open(&cert, &key).unwrap();
@@ -408,4 +408,133 @@ async fn an_expired_revocation_list_raises_an_alarm() {
         alarms.retain(|alarm| alarm.kind == AlarmKind::Certificate && alarm.text.contains("crl has expired"));
         assert_eq!(alarms.len(), usize::from(is_expired), "{year}");
     }
+}
+
+/// Does something while the wall clock is this many days ahead.
+fn on_day<T>(day: i64, work: impl FnOnce() -> T) -> T {
+    world::machine().set_wall_clock_offset(day * 24 * HOUR_MS);
+    let result = work();
+    world::machine().set_wall_clock_offset(0);
+    result
+}
+
+fn certificate_alarms(node: &Node<Words>) -> Vec<String> {
+    let alarms = node.status().alarms.into_iter().filter(|alarm| alarm.kind == AlarmKind::Certificate);
+    alarms.map(|alarm| alarm.text).collect()
+}
+
+fn days_left(node: &Node<Words>) -> Vec<u64> {
+    node.metrics().certificates.iter().map(|status| status.days_left).collect()
+}
+
+/// A node that presents the same certificate to members and to clients.
+async fn with_https(place: &Place, certificates: &Certificates) -> Node<Words> {
+    let (builder, files) = (certificates.node(place, 1), certificates.files(1));
+    place.start(builder.client_tls(ServerTls::open(&files.cert, &files.key).unwrap()).bootstrap()).await
+}
+
+#[tokio::test(crate = "world")]
+async fn a_reload_keeps_a_valid_certificate_if_the_new_one_is_not_valid_now() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let node = with_https(&place, &certificates).await;
+    for (day, cause) in [(-40, "has expired, on "), (10, "is not valid before ")] {
+        on_day(day, || certificates.issue(&certificates.authority, 1, "main"));
+        node.reload_tls().await.unwrap_err();
+        let alarms = certificate_alarms(&node);
+        assert!(alarms.iter().all(|text| text.contains("not in use") && text.contains(cause)), "{alarms:?}");
+        assert!(days_left(&node).iter().all(|days| (29..=30).contains(days)), "{:?}", days_left(&node));
+    }
+
+    world::machine().set_wall_clock_offset(15 * 24 * HOUR_MS);
+    node.reload_tls().await.unwrap();
+    assert!(days_left(&node).iter().all(|days| (24..=25).contains(days)), "{:?}", days_left(&node));
+}
+
+#[tokio::test(crate = "world")]
+async fn the_expiry_includes_the_authority_that_issued_the_certificate() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let issued_on = |day, authority: &Authority| on_day(day, || authority.certificate().unwrap());
+    let unrelated = issued_on(-4000, &Authority::create().unwrap());
+    let ending = issued_on(-3640, &certificates.authority);
+    certificates.write("ca", &format!("{unrelated}{ending}"));
+    let node = with_https(&place, &certificates).await;
+    assert!(matches!(days_left(&node)[..], [9..=10, 9..=10]), "{:?}", days_left(&node));
+    let alarms = certificate_alarms(&node);
+    assert!(alarms.concat().contains("the authority (CA) of the HTTPS certificate expires in"), "{alarms:?}");
+
+    certificates.write("ca", &issued_on(-4000, &certificates.authority));
+    node.reload_tls().await.unwrap();
+    assert!(certificate_alarms(&node).concat().contains("the node's certificate has expired, so curl"));
+    within(node.propose("members ignore the dates of an authority".to_owned())).await.unwrap();
+
+    certificates.write("ca", &format!("{unrelated}{ending}{}", issued_on(0, &certificates.authority)));
+    node.reload_tls().await.unwrap();
+    assert_eq!(certificate_alarms(&node), [""; 0], "the renewed certificate of the authority counts");
+}
+
+#[tokio::test(crate = "world")]
+async fn an_unsupported_algorithm_and_a_reversed_chain_are_named() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let (builder, files) = (certificates.node(&place, 1).bootstrap(), certificates.files(1));
+    let (own, key) = (text_of(&files.cert), text_of(&files.key));
+
+    // SEC 1, on the curve P-521.
+    let large = [&b"\x30\x50\x02\x01\x01\x04\x42"[..], &[1; 66], b"\xa0\x07\x06\x05\x2b\x81\x04\x00\x23"];
+    fs::write(&files.key, large.concat()).unwrap();
+    let error = ServerTls::open(&files.cert, &files.key).unwrap_err();
+    assert!(error.cause.contains("secp521r1") && error.cause.contains("P-256"), "{error}");
+    fs::write(&files.key, key).unwrap();
+
+    fs::write(&files.cert, text_of(&files.ca) + &own).unwrap();
+    let error = ServerTls::open(&files.cert, &files.key).unwrap_err();
+    assert!(error.file == files.cert && error.cause.contains("the node first"), "{error}");
+
+    // The last byte of the identifier of ECDSA selects the hash.
+    let mut der = CertificateDer::from_pem_slice(own.as_bytes()).unwrap().to_vec();
+    while let Some(at) = der.windows(8).position(|bytes| bytes == b"\x2a\x86\x48\xce\x3d\x04\x03\x02") {
+        der[at + 7] = 4;
+    }
+    fs::write(&files.cert, der).unwrap();
+    let error = crate::common::refused(builder).await.to_string();
+    assert!(error.contains("ecdsa-with-SHA512 is not supported"), "{error}");
+}
+
+#[test]
+fn a_host_must_be_one_that_a_client_can_match() {
+    let authority = Authority::create().unwrap();
+    let issue = |host: &str| authority.issue(1, "main", &[host.to_owned()], 1).map(drop);
+    for host in ["node1", "Node_1.example.com", "*.example.com", "10.0.0.1", "::1"] {
+        assert_eq!(issue(host), Ok(()), "{host}");
+    }
+    for host in
+        ["10.0.0.1:7400", "[::1]", "https://a.example.com", "a.example.com.", "*.com", "*", "10.0.0.256", "й"]
+    {
+        assert_eq!(issue(host), Err(AuthorityError::Host(host.to_owned())));
+    }
+}
+
+#[tokio::test(crate = "world")]
+async fn a_revocation_list_keeps_its_entries_and_the_lists_of_other_authorities() {
+    let (place, certificates, other) = (Place::new(), Certificates::new(), Certificates::new());
+    let (authority, file) = (&certificates.authority, certificates.path("crl"));
+    let foreign = text_of(&other.path("crl"));
+    certificates.write("crl", &(text_of(&file) + &foreign));
+    let builders = [1, 2, 3].map(|id| certificates.node(&place, id).bootstrap());
+    for name in ["1.pem", "2.pem", "2.pem"] {
+        let mut list = authority.revocations(&file).unwrap();
+        list.add(name.as_ref(), &fs::read(certificates.path(name)).unwrap()).unwrap();
+        certificates.write("crl", &list.sign().unwrap());
+    }
+    assert!(text_of(&file).ends_with(&foreign));
+    let [first, second, third] = builders;
+    for revoked in [first, second] {
+        let error = crate::common::refused(revoked).await.to_string();
+        assert!(error.contains("Revoked"), "{error}");
+    }
+    place.start(third).await;
+
+    let error = other.authority.revoke(&[text_of(&certificates.path("3.pem"))]).unwrap_err();
+    assert!(error.to_string().contains("another authority has issued it"), "{error}");
+    certificates.write("crl", "damaged");
+    assert!(authority.revocations(&file).is_err());
 }

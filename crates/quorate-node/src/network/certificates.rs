@@ -29,11 +29,11 @@ impl Certificates {
     }
 
     fn expiry(&self) -> Option<CertificateExpiry> {
-        self.of_members.as_ref()?.expiry()
+        self.of_members.as_deref().map(PeerTls::expiry)
     }
 
     pub(crate) fn statuses(&self) -> Vec<CertificateStatus> {
-        let of_clients = self.of_clients.as_ref().and_then(ServerTls::expiry);
+        let of_clients = self.of_clients.as_ref().map(|tls| tls.expiry(self.of_members.as_deref()));
         let all = [(CertificateUsage::Members, self.expiry()), (CertificateUsage::Clients, of_clients)];
         let status = |(usage, expiry): (_, Option<CertificateExpiry>)| {
             Some(CertificateStatus { usage, days_left: expiry?.days_left() })
@@ -43,7 +43,7 @@ impl Certificates {
 
     /// What the operator should know about them.
     pub(crate) fn alarms(&self) -> Vec<String> {
-        let of_clients = self.of_clients.as_ref().and_then(ServerTls::alarm);
+        let of_clients = self.of_clients.as_ref().and_then(|tls| tls.alarm(self.of_members.as_deref()));
         self.of_members.iter().flat_map(|tls| tls.alarms()).chain(of_clients).collect()
     }
 

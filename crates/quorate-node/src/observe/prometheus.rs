@@ -129,7 +129,8 @@ fn render_metrics(text: &mut MetricsText, metrics: &Metrics) {
         };
         (usage, certificate.days_left)
     });
-    let help = "Days until a certificate of this node expires, by the connections that it is for.";
+    let help =
+        "Days until a certificate of this node or its authority expires, by the connections that it is for.";
     text.series("certificate_days_left", "gauge", help, "usage", certificates);
 }
 

@@ -13,7 +13,10 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::files::{CertificateExpiry, Reloaded, TlsError, decode_chain, decode_key};
+use super::credentials::Credentials;
+use super::expiry::CertificateExpiry;
+use super::files::{Reloaded, TlsError, decode_chain};
+use super::peers::PeerTls;
 use super::{describe, explain, invalid, provider};
 
 /// Many proxies use only TLS 1.2 unless they are configured otherwise.
@@ -25,7 +28,7 @@ pub struct ServerTls(Arc<Reloaded<Serving>>);
 
 struct Serving {
     acceptor: TlsAcceptor,
-    expiry: Option<CertificateExpiry>,
+    credentials: Credentials,
 }
 
 /// TLS for connections to servers. Reads its file again when it changes, at most every five seconds.
@@ -53,33 +56,31 @@ impl ServerTls {
     ///
     /// # Errors
     ///
-    /// If a file cannot be used.
+    /// If a file cannot be used, or the certificate is not valid now.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
         let files: Vec<PathBuf> = vec![cert.to_owned(), key.to_owned()];
         let (cert, key) = (cert.to_owned(), key.to_owned());
         let make = move |contents: &[Vec<u8>]| {
             let content = |index: usize| contents.get(index).map_or(&[][..], Vec::as_slice);
-            let failed = |error| TlsError::new(&key, describe(&error));
-            let chain = decode_chain(&cert, content(0))?;
-            let expiry = CertificateExpiry::of(&chain);
+            let credentials = Credentials::load((&cert, content(0)), (&key, content(1)), &[])?;
             let config = ServerConfig::builder_with_details(provider(), Arc::new(super::HostClock))
                 .with_protocol_versions(VERSIONS)
-                .map_err(failed)?
+                .map_err(|error| TlsError::new(&cert, describe(&error)))?
                 .with_no_client_auth()
-                .with_single_cert(chain, decode_key(&key, content(1))?)
-                .map_err(failed)?;
-            Ok(Serving { acceptor: Arc::new(config).into(), expiry })
+                .with_cert_resolver(credentials.resolver());
+            Ok(Serving { acceptor: Arc::new(config).into(), credentials })
         };
         Ok(Self(Arc::new(Reloaded::open(files, make)?)))
     }
 
     /// The text of the alarm about the HTTPS certificate, if there is one.
-    pub(crate) fn alarm(&self) -> Option<String> {
-        self.0.alarm("HTTPS", self.expiry())
+    pub(crate) fn alarm(&self, peers: Option<&PeerTls>) -> Option<String> {
+        self.0.alarm("HTTPS", self.expiry(peers))
     }
 
-    pub(crate) fn expiry(&self) -> Option<CertificateExpiry> {
-        self.0.current().expiry
+    /// HTTPS has no file with authorities, but often shares its authority with the members.
+    pub(crate) fn expiry(&self, peers: Option<&PeerTls>) -> CertificateExpiry {
+        self.0.current().credentials.expiry(&peers.map(PeerTls::authorities).unwrap_or_default())
     }
 
     /// Reads the files again now.

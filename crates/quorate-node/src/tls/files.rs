@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate::rt::nonpoison::Mutex;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
-use webpki::{EndEntityCert, KeyUsage};
 
+use super::expiry::CertificateExpiry;
 use super::{RELOAD_INTERVAL, formats};
 
 /// The files in PEM or DER with which a node proves who it is, and checks who others are.
@@ -41,9 +41,6 @@ impl TlsError {
         Self { file: file.to_owned(), cause: cause.to_string() }
     }
 }
-
-/// Part of a certificate's lifetime that is left when the alarm begins: a tenth.
-const WARN_BEFORE: u64 = 10;
 
 /// Makes a value from the contents of the files.
 type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, TlsError> + Send + Sync>;
@@ -89,20 +86,27 @@ impl<T> Reloaded<T> {
         self.made.lock().changed_at.elapsed()
     }
 
-    /// The alarm for an expired certificate, else for new files that cannot be used, else for a certificate that expires soon.
+    /// The alarm for an expired certificate, else for new files that cannot be used, else for a certificate or an authority
+    /// that expires soon.
     /// `whose` names the certificate in the text, such as "HTTPS".
-    pub(crate) fn alarm(&self, whose: &str, expiry: Option<CertificateExpiry>) -> Option<String> {
+    pub(crate) fn alarm(&self, whose: &str, expiry: CertificateExpiry) -> Option<String> {
         let problem = self.made.lock().problem.clone();
         let problem = problem.map(|problem| format!("the new certificates are not in use: {problem}"));
-        if expiry.is_some_and(CertificateExpiry::is_over) {
+        if expiry.is_over() {
             let advice = problem.as_deref().unwrap_or("issue a new one");
             return Some(format!("the {whose} certificate has expired, so new connections fail; {advice}"));
         }
         if problem.is_some() {
             return problem;
         }
-        let expiry = expiry.filter(|expiry| expiry.is_due())?;
-        Some(format!("the {whose} certificate expires in {} days; issue a new one", expiry.days_left()))
+        let of_chain = expiry.chain.is_due().then(|| {
+            format!("the {whose} certificate expires in {} days; issue a new one", expiry.chain.days_left())
+        });
+        // The alarm about an authority may last for a year, and must not hide the other one.
+        of_chain
+            .into_iter()
+            .chain(expiry.authority_alarm(whose))
+            .reduce(|first, second| format!("{first}; {second}"))
     }
 
     /// Returns the current value, and reloads the files first once per [`RELOAD_INTERVAL`]. The HTTPS server and its clients call this
@@ -170,53 +174,4 @@ pub(super) fn decode_key(file: &Path, content: &[u8]) -> Result<PrivateKeyDer<'s
 /// Decodes a chain of certificates. The first one is that of the node.
 pub(super) fn decode_chain(file: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     formats::certificates(content).map_err(|cause| TlsError::new(file, cause))
-}
-
-/// When a certificate expires, and when the operator should replace it, in seconds of Unix time.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct CertificateExpiry {
-    due: u64,
-    end: u64,
-}
-
-impl CertificateExpiry {
-    /// Reads the lifetime of the certificate in a chain that expires first. That of a root is never checked.
-    pub(super) fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
-        let mut chain = chain.iter().filter_map(|der| EndEntityCert::try_from(der).ok());
-        let own = chain.next();
-        let needed = own.into_iter().chain(chain.filter(|issuer| issuer.subject() != issuer.issuer()));
-        needed.filter_map(|certificate| Self::of_one(&certificate)).min_by_key(|expiry| expiry.end)
-    }
-
-    fn of_one(certificate: &EndEntityCert<'_>) -> Option<Self> {
-        // webpki has no accessor for the validity period, but checks it first, and names the violated bound in its error. So verifying
-        // at a time far too early and one far too late yields both bounds, without a second X.509 parser.
-        let verify = |at| {
-            let at = UnixTime::since_unix_epoch(at);
-            certificate.verify_for_usage(&[], &[], &[], at, KeyUsage::server_auth(), None, None).err()
-        };
-        let Some(webpki::Error::CertNotValidYet { not_before, .. }) = verify(Duration::ZERO) else {
-            return None;
-        };
-        let Some(webpki::Error::CertExpired { not_after, .. }) = verify(Duration::from_secs(1 << 40)) else {
-            return None;
-        };
-        let (begin, end) = (not_before.as_secs(), not_after.as_secs());
-        Some(Self { due: end.saturating_sub(end.saturating_sub(begin) / WARN_BEFORE), end })
-    }
-
-    /// Whole days until the certificate expires.
-    pub(crate) fn days_left(self) -> u64 {
-        self.end.saturating_sub(super::now().as_secs()) / (24 * 3600)
-    }
-
-    /// Returns whether the certificate has expired.
-    pub(crate) fn is_over(self) -> bool {
-        super::now().as_secs() > self.end
-    }
-
-    /// Returns whether the operator should replace the certificate.
-    pub(super) fn is_due(self) -> bool {
-        super::now().as_secs() >= self.due
-    }
 }

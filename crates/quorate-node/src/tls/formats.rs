@@ -3,6 +3,7 @@
 //! PEM is read also after it has passed through YAML, JSON, a variable or a mail. Causes are constant texts, because any file
 //! may hold a private key.
 
+use std::io;
 use std::path::Path;
 
 use rustls::pki_types::pem::{PemObject as _, SectionKind};
@@ -13,7 +14,7 @@ use crate::util::input;
 use crate::util::secret::shown_file;
 
 /// Maximum size of a file in bytes. Revocation lists of large authorities have tens of megabytes.
-const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 const BEGIN: &str = "-----BEGIN ";
 const HYPHENS: &str = "-----";
@@ -24,9 +25,9 @@ const DECORATION: [char; 5] = ['"', '\'', '`', '>', '\\'];
 /// Tags of DER (ITU-T X.690).
 const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
-const OBJECT_IDENTIFIER: u8 = 0x06;
+pub(super) const OBJECT_IDENTIFIER: u8 = 0x06;
 const TIMES: [u8; 2] = [0x17, 0x18];
-const SEQUENCE: u8 = 0x30;
+pub(super) const SEQUENCE: u8 = 0x30;
 
 const ENCRYPTED: PartKind = PartKind::Other(
     "an encrypted private key; write it without a password (`openssl pkey`), in a file that only the node reads",
@@ -52,9 +53,9 @@ enum PartKind {
 type Part = (PartKind, Result<Vec<u8>, &'static str>);
 
 /// A value in DER.
-struct Element<'a> {
-    tag: u8,
-    content: &'a [u8],
+pub(super) struct Element<'a> {
+    pub(super) tag: u8,
+    pub(super) content: &'a [u8],
     /// With tag and length.
     whole: &'a [u8],
 }
@@ -81,11 +82,12 @@ pub(super) fn key(content: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: PartKind) -> Result<Vec<T>, String> {
-    let parts = der_parts(content).unwrap_or_else(|| {
-        // PEM itself is ASCII. Comments around it may be in any encoding.
-        let text = input::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
-        pem_parts(&text)
-    });
+    let parts = match der_parts(content) {
+        Some(parts) => parts,
+        // No text: the error below names the format.
+        None if content.contains(&0) && PartKind::of_start(content).is_some() => Vec::new(),
+        None => pem_parts(&text(content).map_err(|error| error.to_string())?),
+    };
     let (found, others): (Vec<Part>, Vec<Part>) = parts.into_iter().partition(|(kind, _)| *kind == wanted);
     if !found.is_empty() {
         return found.into_iter().map(|(_, der)| Ok(der?.into())).collect();
@@ -100,6 +102,17 @@ fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: PartKind) -> Result<Vec<T>, 
         Some(other) => format!("it holds no {wanted}, but {}", other.name()),
         None => format!("it holds no {wanted} in PEM or DER"),
     })
+}
+
+/// The text of a file in PEM.
+///
+/// PEM is ASCII, which has zero bytes only in UTF-16. Without them, the encoding does not matter: other characters occur only in the
+/// comments around the sections, where OpenSSL writes names in Latin-1.
+fn text(content: &[u8]) -> io::Result<String> {
+    if content.contains(&0) {
+        return input::decode(content);
+    }
+    Ok(String::from_utf8_lossy(content).replace(input::MARK, ""))
 }
 
 /// The sections of a text. Those that were turned into comments do not count: an authority may be no longer trusted.
@@ -139,7 +152,7 @@ fn der_parts(content: &[u8]) -> Option<Vec<Part>> {
 }
 
 /// The values at the beginning of these bytes, as far as they are complete.
-fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
+pub(super) fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
     std::iter::from_fn(move || {
         let (&[tag, first], rest) = bytes.split_first_chunk()?;
         let (length, rest) = match first {

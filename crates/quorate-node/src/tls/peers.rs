@@ -20,7 +20,9 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use webpki::EndEntityCert;
 
-use super::files::{CertificateExpiry, Reloaded, TlsError, TlsFiles, decode_chain, decode_key};
+use super::credentials::{Credentials, parse_all};
+use super::expiry::{CertificateExpiry, ChainLink};
+use super::files::{Reloaded, TlsError, TlsFiles, decode_chain};
 use super::revocation::ListExpiry;
 use super::{RELOAD_INTERVAL, describe, explain, formats, invalid, provider};
 
@@ -37,7 +39,8 @@ struct Configs {
     connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
     cluster: String,
-    expiry: Option<CertificateExpiry>,
+    authorities: Arc<[ChainLink]>,
+    expiry: CertificateExpiry,
     list_expiry: Option<ListExpiry>,
 }
 
@@ -79,8 +82,12 @@ impl PeerTls {
         self.0.alarm("node's", self.expiry()).into_iter().chain(of_lists).collect()
     }
 
-    pub(crate) fn expiry(&self) -> Option<CertificateExpiry> {
+    pub(crate) fn expiry(&self) -> CertificateExpiry {
         self.0.current().expiry
+    }
+
+    pub(super) fn authorities(&self) -> Arc<[ChainLink]> {
+        self.0.current().authorities.clone()
     }
 
     async fn accept(&self, connection: Connection) -> io::Result<Connection> {
@@ -134,10 +141,13 @@ impl Connector for PeerConnector {
 impl Configs {
     fn new(id: u64, files: &TlsFiles, contents: &[Vec<u8>]) -> Result<Self, TlsError> {
         let content = |index: usize| contents.get(index).map_or(&[][..], Vec::as_slice);
-        let chain = decode_chain(&files.cert, content(0))?;
-        let key = decode_key(&files.key, content(1))?;
+        let trusted = decode_chain(&files.ca, content(2))?;
+        let authorities: Arc<[ChainLink]> =
+            parse_all(&files.ca, &trusted)?.iter().map(ChainLink::new).collect();
+        let credentials =
+            Credentials::load((&files.cert, content(0)), (&files.key, content(1)), &authorities)?;
         let mut roots = RootCertStore::empty();
-        for ca in decode_chain(&files.ca, content(2))? {
+        for ca in trusted {
             roots.add(ca).map_err(|error| TlsError::new(&files.ca, error))?;
         }
         let roots = Arc::new(roots);
@@ -157,9 +167,9 @@ impl Configs {
             .with_crls(revoked)
             .build()
             .map_err(crl_error)?;
-        let cluster = check(id, &chain, verifier.as_ref(), of_servers.as_ref())
+        let cluster = check(id, credentials.chain(), verifier.as_ref(), of_servers.as_ref())
             .map_err(|cause| TlsError::new(&files.cert, cause))?;
-        let expiry = CertificateExpiry::of(&chain);
+        let expiry = credentials.expiry(&authorities);
 
         let key_error = |error| TlsError::new(&files.key, describe(&error));
         let versions = &[&rustls::version::TLS13];
@@ -167,8 +177,7 @@ impl Configs {
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_client_cert_verifier(verifier.clone())
-            .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(key_error)?;
+            .with_cert_resolver(credentials.resolver());
         // A resumed session is not verified again, so a revoked certificate would remain usable.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
@@ -176,11 +185,10 @@ impl Configs {
             .with_protocol_versions(versions)
             .map_err(key_error)?
             .with_webpki_verifier(of_servers)
-            .with_client_auth_cert(chain, key)
-            .map_err(key_error)?;
+            .with_client_cert_resolver(credentials.resolver());
         client.resumption = Resumption::disabled();
         let (acceptor, connector) = (Arc::new(server).into(), Arc::new(client).into());
-        Ok(Self { acceptor, connector, verifier, cluster, expiry, list_expiry })
+        Ok(Self { acceptor, connector, verifier, cluster, authorities, expiry, list_expiry })
     }
 
     fn certificate(&self, chain: Option<&[CertificateDer<'_>]>) -> io::Result<Certificate> {
@@ -193,6 +201,11 @@ impl Configs {
             verified_at: super::now().as_secs(),
         })
     }
+}
+
+/// Checks the contents of the files as node `id` does at its start, without using them.
+pub(super) fn verify(id: u64, files: &TlsFiles, contents: &[Vec<u8>]) -> Result<CertificateExpiry, TlsError> {
+    Configs::new(id, files, contents).map(|configs| configs.expiry)
 }
 
 /// Checks this node's certificate as its peers will. Returns the name of the cluster in it.

@@ -1,13 +1,90 @@
-//! The expiry of revocation lists.
+//! Revocation lists: their expiry on a node, and how an authority extends its list.
 //!
 //! An expired list stays in force: if it were refused, a forgotten renewal would end all connections of a cluster. But it may lack
 //! certificates that were revoked since, so the operator has to know.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::CertificateRevocationListDer;
-use yasna::tags::TAG_UTCTIME;
-use yasna::{ASN1Result, BERReader, BERReaderSeq};
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
+
+use super::authority::{Authority, AuthorityError};
+use super::credentials::parse_all;
+use super::files::{TlsError, decode_chain};
+use super::{expiry, formats};
+
+/// The revocation list of an authority, to which certificates can be added. See [`Authority::revocations`].
+pub struct Revocations<'a> {
+    authority: &'a Authority,
+    /// The time of each revocation in seconds of Unix time, by the certificate's serial number.
+    revoked: BTreeMap<Vec<u8>, i64>,
+    /// The number of the list that this one replaces.
+    former_number: u64,
+    /// The lists of other authorities in the same file, in PEM. A file has them while the CA is replaced.
+    foreign: String,
+}
+
+impl<'a> Revocations<'a> {
+    pub(super) fn new(authority: &'a Authority) -> Self {
+        Self { authority, revoked: BTreeMap::new(), former_number: 0, foreign: String::new() }
+    }
+
+    /// Takes over the lists in a file. Blocks.
+    pub(super) fn read(&mut self, file: &Path) -> Result<(), TlsError> {
+        let lists = formats::lists(&formats::read(file)?).map_err(|cause| TlsError::new(file, cause))?;
+        for der in lists {
+            let (_, list) = CertificateRevocationList::from_der(&der)
+                .map_err(|error| TlsError::new(file, format!("a list in it is damaged: {error}")))?;
+            if !self.authority.has_name(list.issuer()) {
+                let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+                self.foreign += &pem::encode_config(&Pem::new("X509 CRL", der.to_vec()), config);
+                continue;
+            }
+            let number = list.crl_number().and_then(|number| u64::try_from(number).ok());
+            self.former_number = self.former_number.max(number.unwrap_or(0));
+            for entry in list.iter_revoked_certificates() {
+                self.revoked.insert(entry.serial().to_bytes_be(), entry.revocation_date.timestamp());
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the first certificate in `content`, in PEM or DER, unless it is revoked already. Errors name `file`.
+    ///
+    /// # Errors
+    ///
+    /// If there is no certificate, or another authority has issued it: the entry would have no effect.
+    pub fn add(&mut self, file: &Path, content: &[u8]) -> Result<(), TlsError> {
+        let chain = decode_chain(file, content)?;
+        // The other certificates are the issuers of the first one.
+        for certificate in parse_all(file, &chain)?.iter().take(1) {
+            if !self.authority.has_name(certificate.issuer()) {
+                return Err(TlsError::new(file, "another authority has issued it; revoke it with that one"));
+            }
+            if certificate.is_ca() {
+                return Err(TlsError::new(
+                    file,
+                    "it is the certificate of the authority; give that of a node",
+                ));
+            }
+            self.revoked.entry(certificate.serial.to_bytes_be()).or_insert_with(expiry::now);
+        }
+        Ok(())
+    }
+
+    /// Returns the new content of the file, in PEM format.
+    ///
+    /// # Errors
+    ///
+    /// If the list cannot be signed.
+    pub fn sign(&self) -> Result<String, AuthorityError> {
+        // A later list needs a greater number, also if the former list was lost or is from the same second.
+        let number = super::now().as_secs().max(self.former_number.saturating_add(1));
+        Ok(self.authority.sign_list(number, &self.revoked)? + &self.foreign)
+    }
+}
 
 /// The earliest expiry among the lists in a file.
 pub(super) struct ListExpiry {
@@ -18,12 +95,14 @@ pub(super) struct ListExpiry {
 
 impl ListExpiry {
     pub(super) fn of(file: &Path, lists: &[CertificateRevocationListDer<'_>]) -> Option<Self> {
-        let end = lists.iter().filter_map(|list| next_update(list).ok()).min()?;
+        // The verifier refuses a list that is damaged, or lacks this field.
+        let parsed = lists.iter().filter_map(|der| CertificateRevocationList::from_der(der).ok());
+        let end = parsed.filter_map(|(_, list)| list.next_update()).map(|time| time.timestamp()).min()?;
         Some(Self { file: file.to_owned(), end })
     }
 
     pub(super) fn alarm(&self) -> Option<String> {
-        (super::now().as_secs().cast_signed() >= self.end).then(|| {
+        (expiry::now() >= self.end).then(|| {
             format!(
                 "a revocation list in {} has expired; it stays in force, but may lack certificates that were revoked since: get a \
                  new one from its authority",
@@ -31,34 +110,4 @@ impl ListExpiry {
             )
         })
     }
-}
-
-/// Reads the field `nextUpdate` (RFC 5280, section 5.1), which the verifier does not show.
-///
-/// This field and the version are optional in the ASN.1 syntax, but the verifier refuses a list that lacks either.
-fn next_update(list: &[u8]) -> ASN1Result<i64> {
-    let signed = |fields: &mut BERReaderSeq<'_, '_>| {
-        // Version, algorithm, issuer, and the time of this update.
-        (0..4).try_for_each(|_| fields.next().read_der().map(drop))?;
-        let end = time(fields.next())?;
-        skip_rest(fields).map(|()| end)
-    };
-    yasna::parse_der(list, |list| {
-        list.read_sequence(|parts| {
-            let end = parts.next().read_sequence(signed)?;
-            skip_rest(parts).map(|()| end)
-        })
-    })
-}
-
-fn time(field: BERReader<'_, '_>) -> ASN1Result<i64> {
-    Ok(match field.lookahead_tag()? {
-        TAG_UTCTIME => field.read_utctime()?.datetime().unix_timestamp(),
-        _ => field.read_generalized_time()?.datetime().unix_timestamp(),
-    })
-}
-
-fn skip_rest(fields: &mut BERReaderSeq<'_, '_>) -> ASN1Result<()> {
-    while fields.read_optional(|field| field.read_der())?.is_some() {}
-    Ok(())
 }

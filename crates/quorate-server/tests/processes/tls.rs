@@ -53,8 +53,6 @@ async fn a_cluster_with_certificates_takes_two_more_commands() {
         let mode = std::fs::metadata(tls.join(secret)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{secret}");
     }
-    let again = quorate(&["tls", "init", "--dir", tls_dir]).await;
-    assert!(!again.status.success() && stderr(&again).contains("exists"), "an authority is not replaced");
 
     let mut servers = start(dir.path(), &tls);
     let ca = tls.join("ca.pem");
@@ -99,6 +97,38 @@ async fn a_cluster_with_certificates_takes_two_more_commands() {
         // The page continues with another member.
         browser.until_shown("#summary", "2 of 3 voters respond").await;
     }
+}
+
+#[tokio::test]
+async fn no_command_replaces_an_authority_or_a_certificate_that_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tls, other) = (dir.path().join("tls"), dir.path().join("other"));
+    let [tls_dir, other_dir] = [&tls, &other].map(|dir| dir.to_str().unwrap());
+    let refused = async |args: &[&str], cause: &str| {
+        let output = quorate(&[&["tls"], args, &["--dir", tls_dir]].concat()).await;
+        assert!(!output.status.success() && stderr(&output).contains(cause), "{args:?}: {}", stderr(&output));
+    };
+    let contents =
+        || ["ca.pem", "node-1.pem", "node-1.key"].map(|name| std::fs::read(tls.join(name)).unwrap());
+    run(&["tls", "init", "--dir", tls_dir]).await;
+    run(&["tls", "issue", "1", "--dir", tls_dir]).await;
+    let before = contents();
+
+    run(&["tls", "init", "--dir", tls_dir]).await;
+    refused(&["issue", "1", "--host", "10.0.0.1:7400"], "neither a DNS name nor an IP address").await;
+    std::fs::remove_file(tls.join("ca.key")).unwrap();
+    refused(&["init"], "exists without ca.key").await;
+    run(&["tls", "init", "--dir", other_dir]).await;
+    std::fs::copy(other.join("ca.key"), tls.join("ca.key")).unwrap();
+    refused(&["issue", "1"], "from one run of `tls init`").await;
+    refused(&["init"], "from one run of `tls init`").await;
+    assert_eq!(contents(), before);
+
+    // An interrupted run has written only the key.
+    std::fs::remove_file(other.join("ca.pem")).unwrap();
+    run(&["tls", "init", "--dir", other_dir]).await;
+    assert_eq!(std::fs::read(other.join("ca.key")).unwrap(), std::fs::read(tls.join("ca.key")).unwrap());
+    run(&["tls", "issue", "1", "--dir", other_dir]).await;
 }
 
 #[tokio::test]

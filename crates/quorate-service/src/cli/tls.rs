@@ -1,30 +1,38 @@
 //! `tls`: a certificate authority, and certificates for the nodes of a cluster.
 
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use quorate_host::fs;
-use quorate_node::tls::Authority;
+use quorate_host::new_file::NewFile;
+use quorate_node::tls::{Authority, AuthorityError, FILE_BYTES_MAX, Issued};
 use serde_json::json;
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::{self, PRIVATE, PUBLIC};
+use crate::cli::input_file::InputFile;
 use crate::cli::{Global, entries, output};
+use crate::paths;
+
+/// The files of an authority.
+const CERTIFICATE: &str = "ca.pem";
+const KEY: &str = "ca.key";
 
 #[derive(Debug, Subcommand)]
 pub enum TlsCommand {
-    /// Create a certificate authority: ca.pem, which every node needs, and ca.key, which no node needs
+    /// Create a certificate authority: ca.pem, which every node needs, and ca.key, which no node needs. An existing one is kept
     Init(AuthorityDirectory),
     /// Issue certificates for nodes: node-ID.pem and node-ID.key
     Issue(IssueArgs),
-    /// Write the list of revoked certificates, crl.pem
+    /// Add certificates to the list of revoked certificates, crl.pem
     Revoke(RevokeArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct AuthorityDirectory {
     /// Directory of the certificate authority
-    #[arg(long, value_name = "DIR", default_value = "tls")]
+    #[arg(long, value_name = "DIR", default_value = "tls", value_parser = paths::path())]
     dir: PathBuf,
 }
 
@@ -48,8 +56,8 @@ pub struct IssueArgs {
 
 #[derive(Debug, Args)]
 pub struct RevokeArgs {
-    /// Certificates to revoke; the list holds only these, so name the earlier ones too
-    #[arg(value_name = "FILE")]
+    /// Certificates to revoke, or - for standard input; those that were revoked earlier stay in the list
+    #[arg(value_name = "FILE", value_parser = paths::path_or_stream())]
     certificates: Vec<PathBuf>,
     #[command(flatten)]
     directory: AuthorityDirectory,
@@ -57,8 +65,8 @@ pub struct RevokeArgs {
 
 pub(crate) fn run(global: &Global, command: TlsCommand) -> Result<(), Failure> {
     let written = match command {
-        TlsCommand::Init(AuthorityDirectory { dir }) => init(&dir),
-        TlsCommand::Issue(args) => issue(&args),
+        TlsCommand::Init(AuthorityDirectory { dir }) => init(global, &dir),
+        TlsCommand::Issue(args) => issue(global, &args),
         TlsCommand::Revoke(args) => revoke(&args),
     }?;
     for file in written {
@@ -71,46 +79,113 @@ pub(crate) fn run(global: &Global, command: TlsCommand) -> Result<(), Failure> {
     Ok(())
 }
 
-fn init(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+/// Creates what the directory lacks of an authority, and never replaces a file.
+fn init(global: &Global, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     fs::create_private_dir_all(dir).map_err(|error| failed("create", dir, error))?;
-    let [certificate, key] = ["ca.pem", "ca.key"].map(|name| dir.join(name));
-    if fs::exists(&key) {
-        let message = format!("{} exists; give another directory with --dir", key.display());
+    let [certificate, key] = [CERTIFICATE, KEY].map(|name| dir.join(name));
+    let exists = |file: &Path| fs::try_exists(file).map_err(|error| failed("read", file, error));
+    let (has_certificate, has_key) = (exists(&certificate)?, exists(&key)?);
+    if has_certificate && !has_key {
+        let message = format!(
+            "{} exists without {KEY}, and an authority is never replaced; put its key back, or create another authority with --dir",
+            certificate.display()
+        );
         return Err(Failure::new(Exit::Failed, "tls", message));
     }
-    let authority = Authority::create().map_err(Failure::other)?;
-    files::write(&key, &authority.key(), PRIVATE)?;
-    files::write(&certificate, &authority.certificate().map_err(Failure::other)?, PUBLIC)?;
-    Ok(vec![certificate, key])
+
+    // The key comes first, and the certificate follows from the stored key. So a repetition completes an interrupted run, and two
+    // runs at once leave one authority.
+    let mut written = Vec::new();
+    if !has_key {
+        write_new(&key, &Authority::create()?.key(), PRIVATE)?;
+        written.push(key.clone());
+    }
+    let authority = Authority::open(&key)?;
+    if !has_certificate {
+        write_new(&certificate, &authority.certificate()?, PUBLIC)?;
+        written.insert(0, certificate);
+    }
+
+    verify(&authority.issue(1, "main", &[], 1)?, 1, dir)?;
+    if written.is_empty() && !global.json {
+        output::line(&format!("{} has an authority already; nothing has changed", dir.display()))?;
+    }
+    Ok(written)
 }
 
-fn issue(args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
+fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let write = || {
+        let mut file = NewFile::create(path, mode)?;
+        file.write_all(text.as_bytes())?;
+        file.finish_unless_present()
+    };
+    write().map_err(|error| files::unwritable(path, &error))
+}
+
+/// Verifies all certificates before it replaces the first file.
+fn issue(global: &Global, args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
     let dir = &args.directory.dir;
-    let authority = load(dir)?;
-    let mut written = Vec::new();
+    let authority = Authority::open(&dir.join(KEY))?;
+    let mut verified = Vec::new();
+    let mut authority_days = None;
     for id in &args.ids {
-        let issued = authority.issue(*id, &args.cluster, &entries(&args.host), args.days);
-        let issued = issued.map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
+        let issued = authority.issue(*id, &args.cluster, &entries(&args.host), args.days)?;
+        authority_days = verify(&issued, *id, dir)?;
+        verified.push((id, issued));
+    }
+
+    let mut written = Vec::new();
+    for (id, issued) in verified {
         let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node-{id}.{kind}")));
         files::write(&key, &issued.key, PRIVATE)?;
         files::write(&certificate, &issued.certificate, PUBLIC)?;
         written.extend([certificate, key]);
     }
+    if let Some(days) = authority_days.filter(|_| !global.json) {
+        output::note(&format!(
+            "warning: the authority has {days} days left, fewer than these certificates; after that, curl and browsers reject them: \
+             replace the CA"
+        ));
+    }
     Ok(written)
+}
+
+/// As [`Issued::verify`], with the authority's certificate in `dir`.
+fn verify(issued: &Issued, id: u64, dir: &Path) -> Result<Option<u64>, Failure> {
+    let certificate = dir.join(CERTIFICATE);
+    issued.verify(id, &certificate).map_err(|error| {
+        Failure::from(error).with_note(&format!(
+            "{} and the {KEY} beside it must both be from one run of `tls init`",
+            certificate.display()
+        ))
+    })
 }
 
 fn revoke(args: &RevokeArgs) -> Result<Vec<PathBuf>, Failure> {
     let dir = &args.directory.dir;
-    let list = load(dir)?
-        .revoke_files(&args.certificates)
-        .map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
+    let authority = Authority::open(&dir.join(KEY))?;
     let file = dir.join("crl.pem");
-    files::write(&file, &list, PUBLIC)?;
+    let mut list = authority.revocations(&file).map_err(|error| {
+        Failure::from(error)
+            .with_note("restore it from a node, or delete it and name all revoked certificates again")
+    })?;
+    for certificate in &args.certificates {
+        let input = InputFile::open(certificate)?;
+        let name = input.name().to_owned();
+        let mut content = Vec::new();
+        // Only the first certificate counts, so the rest of a longer file is not needed.
+        input.take(FILE_BYTES_MAX).read_to_end(&mut content).map_err(|error| failed("read", &name, error))?;
+        list.add(&name, &content).map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
+    }
+    files::write(&file, &list.sign()?, PUBLIC)?;
     Ok(vec![file])
 }
 
-fn load(dir: &Path) -> Result<Authority, Failure> {
-    Authority::open(&dir.join("ca.key")).map_err(|error| Failure::new(Exit::Failed, "tls", error))
+impl From<AuthorityError> for Failure {
+    fn from(error: AuthorityError) -> Self {
+        let is_usage = matches!(error, AuthorityError::ClusterName(_) | AuthorityError::Host(_));
+        Self::new(if is_usage { Exit::Usage } else { Exit::Failed }, "tls", error)
+    }
 }
 
 fn failed(action: &str, file: &Path, error: impl std::fmt::Display) -> Failure {

@@ -95,8 +95,10 @@ impl<'a> Cluster<'a> {
         last_voter: Option<Machine>,
     ) -> Verdict {
         self.program = Program { has_machine_ids, has_tls, last_voter, ..self.program };
-        self.authority =
-            has_tls.then(Authority::create).transpose().map_err(|why| Violation(Promise::Runs, why))?;
+        self.authority = has_tls
+            .then(Authority::create)
+            .transpose()
+            .map_err(|why| Violation(Promise::Runs, why.to_string()))?;
         record::faults(|faults| faults.has_certificates = has_tls);
         count("clusters with TLS", has_tls.into());
         Ok(())
