@@ -204,3 +204,26 @@ async fn a_file_that_never_responds_keeps_no_node_from_serving_or_ending() {
     assert_eq!(server.terminate().await, Some(0));
     assert_eq!(quorate(&["status", "--server", &server.client_addr]).await.status.code(), Some(7));
 }
+
+#[tokio::test]
+async fn a_repeated_command_leaves_no_further_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = Server::new(1, dir.path().join("data"));
+    server.start();
+    server.ok(&["init"]).await;
+    let [admin, reader] = ["admin", "reader"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
+    let as_admin = async |args: &[&str]| server.ok(&[args, &["--token-file", &admin]].concat()).await;
+    let create = ["token", "create", "--role", "read", "--to", &reader, "--json"];
+    let mut created = Vec::new();
+    for _ in 0..2 {
+        server.ok(&["token", "create", "--role", "admin", "--to", &admin]).await;
+        created.push(as_admin(&create).await);
+    }
+    assert_eq!(created[0], created[1]);
+    assert_eq!(as_admin(&["token", "list"]).await.lines().count(), 3, "a heading and two tokens");
+
+    let id = created[0].split('"').nth(3).unwrap();
+    assert!(as_admin(&["token", "revoke", id]).await.contains("revoked token"));
+    assert!(as_admin(&["token", "revoke", id]).await.contains("there is no token"));
+    assert_ne!(as_admin(&create).await, created[0], "a revoked token is replaced");
+}

@@ -57,7 +57,7 @@ pub struct RestoreArgs {
     #[arg(long, default_value_t = 1)]
     id: NodeId,
     /// Where that node keeps its state [default: in memory, if the program can]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     state: Option<StatePlace>,
     /// Fire no timer of the restored state, so that it can be read as it was; the node then accepts no other member
     #[arg(long)]

@@ -7,6 +7,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::access::{TokenId, TokenRole};
+use crate::api::TokenInfo;
 use crate::cli::exit::Failure;
 use crate::cli::files::OutputFile;
 use crate::cli::{Global, output};
@@ -24,7 +25,7 @@ pub enum TokenCommand {
     /// one
     Create {
         /// What the token allows; the first one must be an admin
-        #[arg(long)]
+        #[arg(long, ignore_case = true)]
         role: TokenRole,
         /// Allow only names with this prefix, if the application supports it
         #[arg(long, default_value = "")]
@@ -33,7 +34,7 @@ pub enum TokenCommand {
         #[arg(long, value_name = "IDS", conflicts_with = "prefix", hide = true)]
         groups: Option<GroupSet>,
         /// Write the token to this file instead of printing it; only its owner can read a new file. Nothing is created if that is
-        /// not possible
+        /// not possible, or if the file has a valid token with this role and these limits already
         #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
         to: Option<PathBuf>,
     },
@@ -65,8 +66,17 @@ pub(crate) async fn run(global: &Global, command: TokenCommand) -> Result<(), Fa
             output::bytes(output::table(&["id", "role", "prefix"], &rows.collect::<Vec<_>>()).as_bytes())
         }
         TokenCommand::Revoke { id } => {
-            client.revoke_token(id).await?;
-            done(global, &id.to_string(), &format!("revoked token {id}"))
+            let text = match client.revoke_token(id).await {
+                Ok(()) => format!("revoked token {id}"),
+                // The cluster does not remember revoked tokens, so a repetition looks like a wrong id.
+                Err(ClientError::Refused(body)) if body.code == "no_such_token" => {
+                    format!(
+                        "there is no token {id}: it was revoked before, or the id is wrong; see `token list`"
+                    )
+                }
+                Err(error) => return Err(error.into()),
+            };
+            done(global, &id.to_string(), &text)
         }
     }
 }
@@ -89,9 +99,21 @@ async fn create(
     let text = format!("{text}\n");
     let mut file = OutputFile::open(global, to.as_deref(), None)?;
     let replaced = match &to {
-        Some(to) if !file.is_stream() => Secret::read(to).ok().map(|old| old.digest().id()),
+        Some(to) if !file.is_stream() => Secret::read(to).ok(),
         _ => None,
     };
+    let replaced = match &replaced {
+        Some(old) => listed(global, client, old, role).await?,
+        None => None,
+    };
+    if let Some(old) = replaced.as_ref().filter(|old| old.role == role && old.prefix == prefix) {
+        return done(
+            global,
+            &old.id,
+            &format!("the file has such a token already, {}; nothing has changed", old.id),
+        );
+    }
+
     if !file.is_stream() {
         file.write(text.as_bytes())?;
         file.sync()?;
@@ -110,7 +132,7 @@ async fn create(
         let hint = format!("if token {id} exists, its secret is the one that was written");
         return Err(Failure::from(error).with_hint(Some(hint)));
     }
-    if let Some(old) = replaced.filter(|_| !global.json) {
+    if let Some(TokenInfo { id: old, .. }) = replaced.filter(|_| !global.json) {
         output::note(&format!(
             "the file held token {old}, which is not revoked; `token revoke {old}` does that"
         ));
@@ -120,6 +142,22 @@ async fn create(
         (false, true) => output::about(is_stdout, &json!({ "id": id }).to_string()),
         (false, false) => output::about(is_stdout, &format!("wrote token {id} to {}", name.display())),
     }
+}
+
+/// What the cluster knows about the token that a file holds from an earlier run. `None` if it is not valid.
+async fn listed(
+    global: &Global,
+    client: &Client,
+    secret: &Secret,
+    role: TokenRole,
+) -> Result<Option<TokenInfo>, ClientError> {
+    let mut tokens = client.tokens().await;
+    if matches!(tokens, Err(ClientError::Refused(_))) && global.token.is_none() && role == TokenRole::Admin {
+        // The command that has created the first token needed none, and its repetition has only that one.
+        tokens = client.with_token(secret).tokens().await;
+    }
+    let id = secret.digest().id().to_string();
+    Ok(tokens?.into_iter().find(|token| token.id == id))
 }
 
 /// Revokes a token whose secret could not be written.
