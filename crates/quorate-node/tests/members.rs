@@ -56,14 +56,13 @@ async fn a_join_can_be_repeated_on_the_node_that_has_become_the_leader() {
     let place = Place::new();
     let nodes = place.cluster(3).await;
     within(nodes[0].transfer_leader(2)).await.unwrap();
-    let members = nodes[1].members().members;
     within(nodes[1].join(&[place.addr(1)])).await.unwrap();
     world::current().set_name("first", vec![[127, 0, 0, 1].into()], Duration::ZERO);
     within(nodes[1].join(&[place.addr(1).replace("127.0.0.1", "first")])).await.unwrap();
 
     nodes[0].abort().await;
     within(nodes[1].join_as_learner(&[place.addr(1)])).await.unwrap();
-    assert_eq!(nodes[1].members().members, members);
+    assert_eq!([1, 2, 3].map(|id| kind_of(&nodes[1], id)), [Some(MemberKind::Voter); 3]);
 }
 
 fn kind_of(node: &Node<Words>, id: NodeId) -> Option<MemberKind> {
