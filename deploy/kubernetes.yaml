@@ -19,6 +19,15 @@
 #         kubectl create --raw /api/v1/namespaces/default/pods/$pod/eviction -f -; do sleep 5; done
 #     done
 #
+# Each node takes a daily backup, on a volume of its own. These backups are lost with the Kubernetes cluster. To send them to object storage,
+# create the two files of docs/how-to/backups.md, and a secret of them. Then replace --backup-to and --backup-keep by the argument below.
+#
+#     kubectl create secret generic quorate-backups --from-file=backup.pub --from-file=rclone.conf
+#
+#     - --backup-command=file=store:quorate-backups/$QUORATE_BACKUP_NAME.age;
+#       age -R /etc/quorate/backup.pub | rclone rcat $file.part && rclone moveto $file.part $file &&
+#       rclone delete --min-age 30d store:quorate-backups
+#
 # For the alerts in monitoring/, let Prometheus scrape the port `clients` of each pod, in a job as in monitoring/prometheus.yml.
 apiVersion: v1
 kind: Service
@@ -113,6 +122,10 @@ spec:
             - --cert=/tls/node-$(ID).pem
             - --key=/tls/node-$(ID).key
             - --admin-token=/tls/admin.token
+            # In UTC.
+            - --backup-at=03:00
+            - --backup-to=/backups
+            - --backup-keep=7
           env:
             - {name: QUORATE_CA, value: /tls/ca.pem}
             - name: ID
@@ -138,12 +151,16 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: backups, mountPath: /backups}
+            - {name: backup-settings, mountPath: /etc/quorate, readOnly: true}
             - {name: tls, mountPath: /tls, readOnly: true}
             # `quorate dump` and `quorate load` keep a copy there while they run.
             - {name: temporary, mountPath: /tmp}
       volumes:
         - name: tls
           secret: {secretName: quorate-tls, defaultMode: 0440}
+        - name: backup-settings
+          secret: {secretName: quorate-backups, defaultMode: 0440, optional: true}
         - name: temporary
           emptyDir: {}
   volumeClaimTemplates:
@@ -153,3 +170,10 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 10Gi}
+    - metadata:
+        name: backups
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          # Seven backups and a new one, of a state that takes a fifth of the volume for the data.
+          requests: {storage: 20Gi}

@@ -17,6 +17,7 @@ groups:
           summary: "{{ $labels.instance }} knows no leader: too few voters are up, or the nodes cannot reach each other"
 
       # The nodes know most causes themselves: a silent member, a full disk, an overdue backup, a certificate that expires.
+      # A node also knows its schedule, so no rule here limits the age of a backup: a daily one is overdue after 30 hours.
       - alert: QuorateAlarm
         expr: quorate_alarm{kind!="no_successor", kind!="ill_groups", kind!="diverged"} == 1
         for: 5m

@@ -17,6 +17,9 @@ use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, Node, input};
 use serde::{Deserialize, Serialize};
 
+use crate::backups::ScheduleOptions;
+pub use crate::backups::{BackupCommandError, Schedule, ScheduleError};
+
 /// Default address to listen on for clients.
 pub const LISTEN: &str = "127.0.0.1:7400";
 
@@ -35,9 +38,6 @@ const PREDECESSOR_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum number of a machine.
 const MACHINE_MAX: u64 = 1_000_000_000;
-
-/// Number of scheduled backups to keep, by default.
-const BACKUPS_KEPT: usize = 24;
 
 /// Maximum size of a command, in bytes: 2 MiB of data and 17 KiB beside it. Must be the same on every node.
 pub const COMMAND_BYTES_MAX: usize = 2065 * 1024;
@@ -150,11 +150,15 @@ pub struct Options {
     #[arg(long, value_name = "CODE", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accept_command_type: Option<String>,
-    /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to
+    /// Take a backup of this node at this interval, such as 1h or 30m; needs --backup-to or --backup-command
     #[arg(long, value_name = "INTERVAL", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_every: Option<String>,
-    /// Number of scheduled backups to keep, or 0 for all; those of other clusters are never deleted [default: 24]
+    /// Take a backup of this node each day at this time in UTC, instead of --backup-every
+    #[arg(long, value_name = "HH:MM", help_heading = "Log and backups")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_at: Option<String>,
+    /// Number of backups to keep in --backup-to, or 0 for all; those of other clusters are never deleted [default: 24]
     #[arg(long, value_name = "BACKUPS", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_keep: Option<usize>,
@@ -162,6 +166,11 @@ pub struct Options {
     #[arg(long, value_name = "DIR", help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<PathBuf>,
+    /// Command for bash that stores each scheduled backup, instead of --backup-to. It gets the backup on standard input, and a name for it
+    /// in QUORATE_BACKUP_NAME. The backup counts if the command reads all of it, and exits with 0
+    #[arg(long, value_name = "COMMAND", help_heading = "Log and backups")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_command: Option<String>,
     /// Serve clients over HTTPS with this certificate; `tls issue` writes one that fits
     #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -272,17 +281,6 @@ pub enum StatePlace {
     Memory,
     /// In a file in the data directory, which may be much larger than the memory
     Disk,
-}
-
-/// When to take backups, and how many to keep.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Schedule {
-    /// Interval between backups.
-    pub every: Duration,
-    /// Number of backups to keep, at least one.
-    pub keep: usize,
-    /// Directory for the backups; created if it does not exist.
-    pub to: PathBuf,
 }
 
 /// Which requests to trace.
@@ -401,6 +399,9 @@ pub enum ConfigError {
         /// The missing one.
         missing: &'static str,
     },
+    /// The options for scheduled backups are invalid.
+    #[error(transparent)]
+    Backups(#[from] ScheduleError),
     /// The node rejects a value.
     #[error(transparent)]
     Node(#[from] quorate_node::errors::ConfigError),
@@ -483,7 +484,14 @@ impl Options {
             builder = builder.tls(files);
         }
         builder.check()?;
-        let backups = schedule(self.backup_every, self.backup_keep, at_home(self.backup_to))?;
+        let backups = ScheduleOptions {
+            every: self.backup_every,
+            at: self.backup_at,
+            keep: self.backup_keep,
+            to: at_home(self.backup_to),
+            command: self.backup_command,
+        };
+        let backups = backups.schedule(&data)?;
         let https = https(at_home(self.cert), at_home(self.key))?;
         let tracing = tracing(self.trace_to, self.trace_one_in)?;
         let (advertise, learner, admin_token) = (self.advertise, self.learner, at_home(self.admin_token));
@@ -638,27 +646,6 @@ fn peer_tls([cert, key, ca, crl]: [Option<PathBuf>; 4]) -> Result<Option<TlsFile
     }
 }
 
-fn schedule(
-    every: Option<String>,
-    keep: Option<usize>,
-    to: Option<PathBuf>,
-) -> Result<Option<Schedule>, ConfigError> {
-    let incomplete = |given, missing| Err(ConfigError::Incomplete { given, missing });
-    match (every, to) {
-        (Some(every), Some(to)) => {
-            let Some(interval) = interval(&every) else {
-                return Err(ConfigError::Interval { name: "backup-every", value: every });
-            };
-            let keep = keep.map_or(BACKUPS_KEPT, |keep| if keep == 0 { usize::MAX } else { keep });
-            Ok(Some(Schedule { every: interval, keep, to }))
-        }
-        (Some(_), None) => incomplete("backup-every", "backup-to"),
-        (None, Some(_)) => incomplete("backup-to", "backup-every"),
-        (None, None) if keep.is_some() => incomplete("backup-keep", "backup-every"),
-        (None, None) => Ok(None),
-    }
-}
-
 /// Parses `--verify-every`. Returns `None` for `never`.
 fn verify_interval(text: &str) -> Result<Option<Duration>, ConfigError> {
     if text.eq_ignore_ascii_case("never") {
@@ -745,6 +732,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
+    use crate::backups::{Destination, Timing};
 
     fn given(flags: &str) -> Options {
         Options::try_parse_from(std::iter::once("serve").chain(flags.split_whitespace())).unwrap()
@@ -783,7 +771,10 @@ mod tests {
         );
         assert_eq!(from_file, from_flags);
         let settings = from_file.settings().unwrap();
-        let expected = Schedule { every: Duration::from_secs(1800), keep: 5, to: "b".into() };
+        let expected = Schedule {
+            timing: Timing::Every(Duration::from_mins(30)),
+            destination: Destination::Directory { path: "b".into(), keep: 5 },
+        };
         assert_eq!((settings.state, settings.backups), (StatePlace::Disk, Some(expected)));
         assert_eq!(settings.tracing, Some(Tracing { to: "t:1".into(), one_in: 9 }));
         assert_eq!(settings.memory_bytes, Some(512 << 20));
@@ -858,7 +849,7 @@ mod tests {
             assert_eq!(settings(&format!("join = {list}")).join, join, "{list}");
         }
         let backups = settings("backup-every = \"1h\"\nbackup-to = \"b\"\nbackup-keep = 0").backups.unwrap();
-        assert_eq!(backups.keep, usize::MAX, "none is deleted");
+        assert_eq!(backups.destination, Destination::Directory { path: "b".into(), keep: usize::MAX });
         assert_eq!(settings("trace-to = \"t:1\"\ntrace-one-in = 0").tracing, None);
         let home = settings("admin-token = \"~/admin.token\"").admin_token.unwrap();
         assert_eq!(home, std::env::home_dir().unwrap().join("admin.token"));
@@ -899,8 +890,16 @@ mod tests {
             (id, "election-min-ms = 900\nelection-max-ms = 800", "900 ms to 800 ms"),
             (id, "heartbeat-ms = \"fast\"", "heartbeat-ms"),
             (id, "skip-entry = \"512\"", "INDEX:CHECKSUM"),
-            (id, "backup-every = \"1h\"", "give --backup-to too"),
-            (id, "backup-to = \"b\"", "give --backup-every too"),
+            (id, "backup-every = \"1h\"", "give --backup-to or --backup-command too"),
+            (id, "backup-to = \"b\"", "give --backup-every or --backup-at too"),
+            (id, "backup-command = 'cat'", "give --backup-every or --backup-at too"),
+            (id, "backup-keep = 3", "give --backup-to too"),
+            (id, "backup-at = '03:00'\nbackup-every = '1h'", "backup-every and backup-at are both given"),
+            (id, "backup-to = 'b'\nbackup-command = 'cat'", "backup-to and backup-command are both given"),
+            (id, "backup-keep = 3\nbackup-command = 'cat'", "backup-keep applies only to backup-to"),
+            (id, "backup-to = 'b'\nbackup-at = '3am'", "in UTC as HH:MM"),
+            (id, "backup-at = '03:00'\nbackup-command = ' '", "backup-command is empty"),
+            (id, "backup-at = '03:00'\nbackup-command = 'cat |'", "backup-command has a syntax error"),
             (id, "backup-to = \"b\"\nbackup-every = \"0h\"", "such as 90s, 30m, 1h or 1d"),
             (id, "backup-to = \"b\"\nbackup-every = \"й\"", "such as 90s, 30m, 1h or 1d"),
             (id, "verify-every = \"0\"", "verify-every is \"0\": give a number and a unit"),

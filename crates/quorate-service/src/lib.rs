@@ -61,7 +61,7 @@ pub mod docs {
 
     /// Backups, and recovery from the loss of a disk, a node, a majority or a cluster.
     ///
-    /// Read `docs/how-to/recover.md` in the repository.
+    /// Read `docs/how-to/backups.md` and `docs/how-to/recover.md` in the repository.
     pub mod trouble {}
 }
 pub mod extension;

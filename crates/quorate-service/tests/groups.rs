@@ -1,9 +1,11 @@
 //! The commands of an application with many groups.
 
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_node::StateMachine;
 use quorate_node::fleet::{Fleet, GroupId, Limits, Placement};
+use quorate_node::recovery::BackupInfo;
 use quorate_service::access::TokenRole;
 use quorate_service::axum::extract::{Path as Part, State};
 use quorate_service::axum::routing::put;
@@ -213,6 +215,45 @@ async fn a_partial_backup_holds_the_groups_that_can_be_read() {
     a.says("group remove 1 --abandon", 0, "removed").await;
     a.says(&partial, 0, "backup holds all groups").await;
     a.0.terminate().await;
+}
+
+#[tokio::test]
+async fn the_command_for_backups_gets_none_that_lacks_a_group() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().display();
+    let (a, b) = (Member::serve(folder.path(), 1, "").await, Member::serve(folder.path(), 2, "").await);
+    a.says("init", 0, "bootstrapped").await;
+    a.says(&format!("member add {}", b.1), 0, "learner").await;
+    for id in [1, 2] {
+        assert_eq!(a.curl(&format!("PUT /{id}"), "").await.0, 200);
+    }
+    a.says("group move 1 --voters 2", 0, "voters 2").await;
+    b.0.terminate().await;
+    a.0.terminate().await;
+
+    // The end of the node may interrupt the command.
+    let command = format!("cat>{dir}/new&&mv\t{dir}/new\t{dir}/received");
+    // A backup waits one request timeout for a missing group, so this node keeps the default.
+    let serve = format!("serve --id 1 --data {dir}/1 --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0");
+    let a = Member::start(&format!("{serve} --backup-every 1s --backup-command {command}")).await;
+    let shows = async |request: &str, part: &str| {
+        while !a.curl(request, "").await.1.contains(part) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    within(shows("GET /v1/status", "backup-command was not run")).await;
+    within(shows("GET /metrics", "quorate_backup_timestamp_seconds 0\n")).await;
+    assert!(!folder.path().join("received").exists());
+
+    a.says("group remove 1 --abandon", 0, "removed").await;
+    within(async {
+        while !folder.path().join("1/last-backup").exists() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    a.0.terminate().await;
+    BackupInfo::read(folder.path().join("received")).unwrap();
 }
 
 #[tokio::test]

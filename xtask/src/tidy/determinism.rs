@@ -180,7 +180,7 @@ const WALL_CLOCK: Ban = Ban {
         ("crates/quorate-host/src/simulated/clocks.rs", ALL),
         ("crates/quorate-host/src/simulated/process.rs", ALL),
         ("crates/quorate-node/src/tls.rs", ALL),
-        ("crates/quorate-service/src/backups.rs", ALL),
+        ("crates/quorate-service/src/backups", ALL),
         ("crates/quorate-service/src/cli/traces.rs", ALL),
         ("openraft/quorate-legacy/src/network_v1/sender.rs", ALL),
         ("proof/quorate-cluster/src/server/processes.rs", ALL),

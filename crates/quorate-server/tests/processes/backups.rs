@@ -6,8 +6,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use quorate_node::recovery::BackupInfo;
+use tokio::io::AsyncReadExt as _;
 
-use crate::cluster::{Cluster, PROGRAM, Server, WRITE_PAUSE, fetch, free_address, quorate, stderr, until};
+use crate::cluster::{
+    Cluster, LONG, PROGRAM, Server, WRITE_PAUSE, fetch, free_address, output, program, quorate, stderr, until,
+};
 
 fn backups(dir: &Path) -> BTreeSet<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return BTreeSet::new() };
@@ -114,4 +117,73 @@ async fn a_file_or_directory_that_cannot_be_used_is_named() {
         assert!(stderr(&output).contains(says), "{args:?}: {}", stderr(&output));
     }
     assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1, "nothing was created");
+}
+
+/// Flags for a daily backup to a command, in which `$dir` is this directory.
+fn command_flags(dir: &Path, command: &str) -> Vec<String> {
+    let command = format!("dir='{}'; {command}", dir.display());
+    ["--backup-at", "03:00", "--backup-command", &command].map(str::to_owned).into()
+}
+
+async fn restart(server: &mut Server, flags: Vec<String>) {
+    server.kill().await;
+    server.flags = flags;
+    server.start();
+}
+
+#[tokio::test]
+async fn a_backup_counts_only_if_its_command_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::of(1).await;
+    let server = cluster.server(1);
+    let timestamp = async |server: &Server| metric(server, "quorate_backup_timestamp_seconds").await;
+    restart(server, command_flags(dir.path(), "cat; echo 'no such bucket' >&2; exit 3")).await;
+    server.says("exit status: 3; its last output: no such bucket").await;
+    assert_eq!(timestamp(server).await, Some(0));
+
+    let store = "cat > \"$dir/$QUORATE_BACKUP_NAME\"";
+    restart(server, command_flags(dir.path(), store)).await;
+    until("a backup", async || timestamp(server).await > Some(0)).await;
+    assert_eq!(metric(server, "quorate_alarm{kind=\"backup\"}").await.unwrap_or(0), 0);
+    let file = backups(dir.path()).pop_first().unwrap();
+    let index = BackupInfo::read(&file).unwrap().index;
+    assert!(file.to_str().unwrap().ends_with(&format!("-node1-{index}.snap")), "{file:?}");
+
+    // The command fails from now on, so only the data directory can tell of a backup.
+    let flags = command_flags(dir.path(), store);
+    drop(dir);
+    restart(server, flags).await;
+    until("the time of the backup", async || timestamp(server).await > Some(0)).await;
+}
+
+#[tokio::test]
+async fn all_processes_of_the_command_end_with_the_node() {
+    for signal in ["TERM", "KILL"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::of(1).await;
+        let server = cluster.server(1);
+        let command = "mkfifo \"$dir/pipe\"; { trap '' TERM HUP; echo; sleep 600; } > \"$dir/pipe\" | cat";
+        restart(server, command_flags(dir.path(), command)).await;
+        let path = dir.path().join("pipe");
+        until("the pipe", async || path.exists()).await;
+        let mut pipe = tokio::net::unix::pipe::OpenOptions::new().open_receiver(path).unwrap();
+        pipe.read_u8().await.unwrap();
+
+        server.signal(signal).await;
+        server.ended().await;
+        // The pipe ends when no process has it open.
+        let end = tokio::time::timeout(LONG, pipe.read(&mut [0])).await.expect("a process is left");
+        assert_eq!(end.unwrap(), 0);
+    }
+}
+
+#[tokio::test]
+async fn without_bash_a_node_with_a_command_does_not_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut serve = program(&["serve", "--id", "1", "--data", "data"]);
+    serve.args(["--listen", &free_address(), "--peer-listen", &free_address()]);
+    serve.args(command_flags(dir.path(), "cat")).env("PATH", dir.path()).current_dir(dir.path());
+    let output = output(&mut serve).await;
+    assert_eq!(output.status.code(), Some(2));
+    assert!(stderr(&output).contains("needs bash, which is not in PATH: install it"), "{}", stderr(&output));
 }

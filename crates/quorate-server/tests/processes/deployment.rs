@@ -51,8 +51,8 @@ impl Place {
         Self { dir, clients: addresses(), members: addresses() }
     }
 
-    /// The text of a file for node `id`. `hosts` are the names of the nodes there, and `data` and `tls` the directories.
-    fn localize(&self, text: &str, id: usize, hosts: [&str; 3], [data, tls]: [&str; 2]) -> String {
+    /// The text of a file for node `id`. `hosts` are the names of the nodes there, and the last argument the directories.
+    fn localize(&self, text: &str, id: usize, hosts: [&str; 3], [data, backups, tls]: [&str; 3]) -> String {
         let members = hosts.map(|host| format!("{host}:7500")).join(",");
         assert!(text.contains(&members), "no {members} in {text}");
         let mut text = text.replace(&members, &self.members.join(","));
@@ -61,6 +61,7 @@ impl Place {
             text = text.replace(&format!("{host}:7400"), &self.clients[id - 1]);
         }
         let local = |name: String| self.dir.path().join(name).to_str().unwrap().to_owned();
+        text = text.replace(backups, &local(format!("backups-{id}")));
         text.replace(data, &local(format!("data-{id}"))).replace(tls, &local("tls/".to_owned()))
     }
 
@@ -98,6 +99,10 @@ impl Place {
             "{refused:?}"
         );
 
+        let backups = self.dir.path().join("backups-1");
+        until("a backup", async || std::fs::read_dir(&backups).is_ok_and(|mut files| files.next().is_some()))
+            .await;
+
         signal(&nodes[0], "TERM").await;
         assert!(tokio::time::timeout(LONG, nodes[0].wait()).await.unwrap().unwrap().success());
         nodes[0] = start(1);
@@ -113,7 +118,7 @@ async fn the_compose_file_makes_a_cluster() {
     let place = Place::new().await;
     let arguments = |id| {
         let command = COMPOSE.split("command: >-").nth(id).unwrap().split("ports:").next().unwrap();
-        place.localize(command, id, ["node1", "node2", "node3"], ["/data", "/tls/"])
+        place.localize(command, id, ["node1", "node2", "node3"], ["/data", "/backups", "/tls/"])
     };
     place.try_out(arguments).await;
 }
@@ -128,7 +133,7 @@ async fn the_stateful_set_makes_a_cluster() {
         let list = lines.collect::<Vec<_>>().join("\n");
         let list = list.replace("- ", "").replace("$(ID)", &id.to_string());
         let hosts = ["quorate-1.quorate", "quorate-2.quorate", "quorate-3.quorate"];
-        place.localize(&list, id, hosts, ["/data/node", "/tls/"])
+        place.localize(&list, id, hosts, ["/data/node", "/backups", "/tls/"])
     };
     let mut nodes = place.form(arguments).await;
 
@@ -151,7 +156,7 @@ async fn the_configuration_for_systemd_makes_a_cluster() {
             SYSTEMD,
             id,
             ["10.0.0.1", "10.0.0.2", "10.0.0.3"],
-            ["/var/lib/quorate", "/etc/quorate/tls/"],
+            ["/var/lib/quorate", "/var/lib/quorate-backups", "/etc/quorate/tls/"],
         );
         let text = text.replace("id = 1", &format!("id = {id}")).replace("node-1.", &format!("node-{id}."));
         let file = place.dir.path().join(format!("{id}.toml"));

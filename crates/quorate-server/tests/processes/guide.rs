@@ -13,6 +13,7 @@ use tokio::process::{Child, Command};
 
 use crate::cluster::{LONG, PROGRAM, captured, found, free_address, until};
 
+const BACKUPS: &str = include_str!("../../../../docs/how-to/backups.md");
 const CLUSTER: &str = include_str!("../../../../docs/tutorials/cluster.md");
 const RECOVER: &str = include_str!("../../../../docs/how-to/recover.md");
 const TLS: &str = include_str!("../../../../docs/how-to/tls.md");
@@ -51,10 +52,7 @@ impl Session {
     async fn follow(&mut self, page: &str, section: &str) -> Vec<String> {
         let (_, rest) =
             page.split_once(&format!("# {section}\n")).unwrap_or_else(|| panic!("no section {section:?}"));
-        let mut text = rest.split("\n## ").next().unwrap().replace("\\\n", "");
-        for (address, free) in &self.addresses {
-            text = text.replace(address, free);
-        }
+        let text = self.localize(&rest.split("\n## ").next().unwrap().replace("\\\n", ""));
         let blocks = text.split("```console\n").skip(1).map(|block| block.split("```").next().unwrap());
         let mut outputs = Vec::new();
         for line in blocks.flat_map(|block| block.trim().lines()) {
@@ -62,6 +60,11 @@ impl Session {
         }
         assert!(!outputs.is_empty(), "no commands in {section:?}");
         outputs
+    }
+
+    /// Replaces the addresses of the page by free ones.
+    fn localize(&self, text: &str) -> String {
+        self.addresses.iter().fold(text.to_owned(), |text, (address, free)| text.replace(address, free))
     }
 
     /// Follows a section that starts a cluster, and waits until all three nodes vote.
@@ -176,7 +179,7 @@ async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_un
     write(&client, 0..50).await;
     let is_taken = Cell::new(false);
     let backup = async {
-        session.follow(RECOVER, "Take backups").await;
+        session.follow(BACKUPS, "Take one backup now").await;
         is_taken.set(true);
     };
     tokio::join!(backup, write(&client, (50..10_000).take_while(|_| !is_taken.get())));
@@ -185,7 +188,12 @@ async fn a_cluster_that_is_destroyed_is_restored_from_a_backup_that_was_taken_un
         session.kill(data, true).await;
     }
 
-    session.follow(RECOVER, "Everything is lost").await;
+    // The way through object storage needs other programs, so `.ci/backups` follows that.
+    session.run("quorate restore --from monday.backup --data data-1").await;
+    for line in RECOVER.lines().filter(|line| line.contains("--join $members &")) {
+        let line = session.localize(line);
+        session.run(&line).await;
+    }
     for address in ["127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402"] {
         let found = read(&session.client(address)).await;
         // All that was acknowledged before the backup, and no gap in what came during it.
