@@ -167,6 +167,11 @@ mod tests {
     }
 
     #[test]
+    fn each_path_is_checked() {
+        assert_eq!(quorate_service::extension::cli::unchecked_paths(&ServerCli::command()), [""; 0]);
+    }
+
+    #[test]
     fn a_command_names_the_options_that_it_ignores() {
         for (line, ignored) in [
             ("serve", ""),

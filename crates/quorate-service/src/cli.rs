@@ -44,6 +44,7 @@ use crate::client::Client;
 use crate::config::{AddressError, LISTEN, StatePlace};
 use crate::descriptors;
 use crate::path_prefix::client_address;
+use crate::paths::{self, PathError};
 use crate::secret::Secret;
 
 /// Time after which a command gives up if no server can be reached, unless `--timeout` is given.
@@ -70,8 +71,9 @@ pub struct Global {
     #[arg(long, global = true, value_name = "FILE", value_parser = authorities, value_hint = ValueHint::FilePath)]
     #[arg(help_heading = REQUESTS, display_order = 801)]
     ca: Option<ClientTls>,
-    /// File with an access token, as `token create` prints it [default: the token in QUORATE_TOKEN]
-    #[arg(long, global = true, value_name = "FILE", help_heading = REQUESTS, display_order = 802)]
+    /// File with an access token, as `token create` prints it; - is standard input [default: the token in QUORATE_TOKEN]
+    #[arg(long, global = true, value_name = "FILE", value_parser = paths::path_or_stream())]
+    #[arg(help_heading = REQUESTS, display_order = 802)]
     token_file: Option<PathBuf>,
     /// The access token, which is not an argument, because others can see those.
     #[arg(skip)]
@@ -264,6 +266,10 @@ impl Global {
 
     /// Reads the access token, if there is one.
     fn read_token(&mut self) -> Result<(), Failure> {
+        // A pipe cannot be read again.
+        if self.token.is_some() {
+            return Ok(());
+        }
         self.token = match (&self.token_file, std::env::var("QUORATE_TOKEN")) {
             (Some(file), _) => Some(Secret::read(file)?),
             (None, Ok(text)) if !text.is_empty() => Some(Secret::parse(&text).map_err(|error| {
@@ -313,8 +319,18 @@ fn entries(lists: &[String]) -> Vec<String> {
     lists.iter().flat_map(|list| input::list(list)).map(str::to_owned).collect()
 }
 
-fn authorities(file: &str) -> Result<ClientTls, TlsError> {
-    ClientTls::open(Path::new(file))
+/// Why the file of `--ca` is not accepted.
+#[derive(Debug, thiserror::Error)]
+enum AuthoritiesError {
+    #[error(transparent)]
+    Path(#[from] PathError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+/// The file cannot be standard input: a long command reads it again when it changes.
+fn authorities(file: &str) -> Result<ClientTls, AuthoritiesError> {
+    Ok(ClientTls::open(&paths::check(Path::new(file))?)?)
 }
 
 /// The place for a state: the given one if the application has it, else the one that was found, or its default.

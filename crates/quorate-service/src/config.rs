@@ -12,13 +12,15 @@ use axum::http::uri::Authority;
 use quorate_node::address::{ADDRESS_BYTES_MAX, check_address};
 use quorate_node::errors::ConfigError as Invalid;
 use quorate_node::membership::id_on_machine;
-use quorate_node::secret::{HIDDEN, shown, shown_file};
+use quorate_node::secret::{HIDDEN, shown};
 use quorate_node::tls::TlsFiles;
 use quorate_node::{Builder, Node, input};
 use serde::{Deserialize, Serialize};
 
 use crate::backups::ScheduleOptions;
 pub use crate::backups::{BackupCommandError, Schedule, ScheduleError};
+use crate::cli::input_file::{InputError, InputFile};
+use crate::paths::{self, PathError};
 
 /// Default address to listen on for clients.
 pub const LISTEN: &str = "127.0.0.1:7400";
@@ -66,7 +68,7 @@ pub struct Options {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<u64>,
     /// Data directory of this node; created if it does not exist
-    #[arg(long, value_name = "DIR", help_heading = "This node")]
+    #[arg(long, value_name = "DIR", value_parser = paths::path(), help_heading = "This node")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<PathBuf>,
     /// Where this node keeps its state [default: as before; a new node keeps it in memory]
@@ -163,7 +165,7 @@ pub struct Options {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_keep: Option<usize>,
     /// Directory for scheduled backups, preferably on another machine; one per node
-    #[arg(long, value_name = "DIR", help_heading = "Log and backups")]
+    #[arg(long, value_name = "DIR", value_parser = paths::path(), help_heading = "Log and backups")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_to: Option<PathBuf>,
     /// Command for bash that stores each scheduled backup, instead of --backup-to. It gets the backup on standard input, and a name for it
@@ -172,16 +174,16 @@ pub struct Options {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_command: Option<String>,
     /// Serve clients over HTTPS with this certificate; `tls issue` writes one that fits
-    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cert: Option<PathBuf>,
     /// Private key of --cert
-    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<PathBuf>,
     /// Serve clients only with access tokens. If this file exists, its token becomes the first one, with the role admin, unless
     /// the cluster has tokens. Otherwise a new admin token is created and written to it, also if all others are lost
-    #[arg(long, value_name = "FILE", help_heading = "Security of clients")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of clients")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admin_token: Option<PathBuf>,
     /// Serve clients without HTTPS on any address, not only on this machine. Unless a proxy provides HTTPS, others can then read data
@@ -195,19 +197,19 @@ pub struct Options {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub without_tokens: bool,
     /// Certificate of this node for other members, as `tls issue` writes it
-    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_cert: Option<PathBuf>,
     /// Private key of --peer-cert
-    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_key: Option<PathBuf>,
     /// Certificates of the authorities whose nodes are accepted as members
-    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_ca: Option<PathBuf>,
     /// Lists of revoked certificates, one for each authority in --peer-ca
-    #[arg(long, value_name = "FILE", help_heading = "Security of members")]
+    #[arg(long, value_name = "FILE", value_parser = paths::path(), help_heading = "Security of members")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_crl: Option<PathBuf>,
     /// Let members connect without TLS on any address, not only on this machine; everyone who can connect can then read
@@ -355,6 +357,14 @@ pub enum ConfigError {
         /// The option.
         key: String,
     },
+    /// The value of an option is not meant as a path.
+    #[error("{name}: {error}")]
+    Path {
+        /// The option.
+        name: &'static str,
+        /// What is wrong with its value.
+        error: PathError,
+    },
     /// An option without a default is missing.
     #[error("{0} is missing: give --{0}, or {0} in the configuration file")]
     Missing(&'static str),
@@ -431,8 +441,9 @@ impl Options {
     /// # Errors
     ///
     /// [`ConfigError`] for the first invalid option.
-    pub fn settings(self) -> Result<Settings, ConfigError> {
-        let data = at_home(self.data).ok_or(ConfigError::Missing("data"))?;
+    pub fn settings(mut self) -> Result<Settings, ConfigError> {
+        self.check_paths()?;
+        let data = self.data.ok_or(ConfigError::Missing("data"))?;
         let id = node_id(self.id, self.machine, &data)?;
         let listen = self.listen.unwrap_or_else(|| LISTEN.to_owned());
         let default = self.peer_listen.is_none().then(|| default_peer_listen(&data));
@@ -478,9 +489,7 @@ impl Options {
         if self.hold_cluster_version {
             builder = builder.hold_cluster_version();
         }
-        if let Some(files) =
-            peer_tls([self.peer_cert, self.peer_key, self.peer_ca, self.peer_crl].map(at_home))?
-        {
+        if let Some(files) = peer_tls([self.peer_cert, self.peer_key, self.peer_ca, self.peer_crl])? {
             builder = builder.tls(files);
         }
         builder.check()?;
@@ -488,13 +497,13 @@ impl Options {
             every: self.backup_every,
             at: self.backup_at,
             keep: self.backup_keep,
-            to: at_home(self.backup_to),
+            to: self.backup_to,
             command: self.backup_command,
         };
         let backups = backups.schedule(&data)?;
-        let https = https(at_home(self.cert), at_home(self.key))?;
+        let https = https(self.cert, self.key)?;
         let tracing = tracing(self.trace_to, self.trace_one_in)?;
-        let (advertise, learner, admin_token) = (self.advertise, self.learner, at_home(self.admin_token));
+        let (advertise, learner, admin_token) = (self.advertise, self.learner, self.admin_token);
         Ok(Settings {
             memory_bytes: self.memory_mib.map(|mib| u64::from(mib.get()) << 20),
             id,
@@ -511,6 +520,26 @@ impl Options {
             peer_listen: default,
             builder,
         })
+    }
+
+    /// A program may have filled in the options itself, without the parsers of the flags.
+    fn check_paths(&mut self) -> Result<(), ConfigError> {
+        for (name, path) in [
+            ("data", &mut self.data),
+            ("backup-to", &mut self.backup_to),
+            ("cert", &mut self.cert),
+            ("key", &mut self.key),
+            ("admin-token", &mut self.admin_token),
+            ("peer-cert", &mut self.peer_cert),
+            ("peer-key", &mut self.peer_key),
+            ("peer-ca", &mut self.peer_ca),
+            ("peer-crl", &mut self.peer_crl),
+        ] {
+            if let Some(path) = path {
+                *path = paths::check(path).map_err(|error| ConfigError::Path { name, error })?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -549,9 +578,9 @@ impl Settings {
     }
 }
 
-fn read_file(path: &Path) -> Result<String, ConfigError> {
-    input::read(path, FILE_BYTES_MAX)
-        .map_err(|error| ConfigError::Read { path: shown_file(path).to_owned(), error })
+pub(crate) fn read_file(path: &Path) -> Result<String, ConfigError> {
+    let text = InputFile::open(path).and_then(|file| file.into_text(FILE_BYTES_MAX));
+    text.map_err(|InputError { name, error }| ConfigError::Read { path: name, error })
 }
 
 fn node_id(id: Option<u64>, machine: Option<u64>, data: &Path) -> Result<u64, ConfigError> {
@@ -578,16 +607,6 @@ fn addresses(name: &'static str, list: Option<&str>) -> Result<Vec<String>, Conf
     };
     let list = list.iter().flat_map(|list| input::list(list)).map(bare);
     list.map(|text| address(name, &text).map(|_| text)).collect()
-}
-
-/// Replaces `~` at the beginning of a path by the home directory, as shells do for most arguments. A folder of that name that
-/// exists is kept.
-fn at_home(path: Option<PathBuf>) -> Option<PathBuf> {
-    let path = path?;
-    match (path.strip_prefix("~"), std::env::home_dir()) {
-        (Ok(rest), Some(home)) if !Path::new("~").exists() => Some(home.join(rest)),
-        _ => Some(path),
-    }
 }
 
 fn has_identity(data: &Path) -> bool {

@@ -136,5 +136,7 @@ pub mod cli {
     #[cfg(feature = "testing")]
     pub use crate::cli::simulated;
     pub use crate::cli::{Reach, finish, output, run};
+    #[cfg(feature = "testing")]
+    pub use crate::paths::unchecked_paths;
     pub use crate::paths::{PathError, path, path_or_stream};
 }

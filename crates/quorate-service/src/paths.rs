@@ -68,6 +68,24 @@ pub(crate) fn check(path: &Path) -> Result<PathBuf, PathError> {
     }
 }
 
+/// The arguments of a command and its subcommands that take a path, but do not check it. For tests; not a stable API.
+#[cfg(feature = "testing")]
+pub fn unchecked_paths(command: &clap::Command) -> Vec<String> {
+    let is_unchecked = |argument: &&clap::Arg| {
+        let parser = argument.get_value_parser().clone();
+        let names = argument.get_value_names().unwrap_or_default();
+        let is_path = parser.type_id() == std::any::TypeId::of::<PathBuf>()
+            || names.iter().any(|name| name == "FILE" || name == "DIR");
+
+        let alone = clap::Command::new("").arg(clap::Arg::new("path").value_parser(parser));
+        let refusal = alone.try_get_matches_from(["", "s3://bucket"]).err();
+        is_path && !refusal.is_some_and(|error| error.to_string().contains(&PathError::Url.to_string()))
+    };
+    let own = command.get_arguments().filter(is_unchecked).map(|argument| argument.get_id().to_string());
+    let below = command.get_subcommands().flat_map(unchecked_paths);
+    own.chain(below).map(|argument| format!("{} {argument}", command.get_name())).collect()
+}
+
 fn is_url(text: &str) -> bool {
     let is_scheme = |scheme: &str| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic())

@@ -8,10 +8,11 @@ use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_node::input;
-use quorate_node::secret::{shown, shown_file};
+use quorate_node::secret::shown;
 use ring::digest::{SHA256, digest};
 
 use crate::access::Digest;
+use crate::cli::input_file::{InputError, InputFile};
 
 /// First characters of a new token, by which people and scanners for leaked secrets recognize it.
 const MARK: &str = "quorate_";
@@ -69,18 +70,24 @@ impl Secret {
         if is_valid { Ok(Self(text.to_owned())) } else { Err(SecretError::Invalid) }
     }
 
-    /// Reads a token from a file. It may have comments. In a file with several variables, the token is `QUORATE_TOKEN`.
+    /// Reads a token from a file, or from standard input for `-`. The file may have comments. In a file with several variables, the token
+    /// is `QUORATE_TOKEN`.
     ///
     /// # Errors
     ///
     /// [`SecretError`].
     pub fn read(path: &Path) -> Result<Self, SecretError> {
-        let failed = |error| SecretError::Read { path: shown_file(path).to_owned(), error };
-        let text = input::read(path, FILE_BYTES_MAX).map_err(failed)?;
+        let unread = |InputError { name, error }| SecretError::Read { path: name, error };
+        let file = InputFile::open(path).map_err(unread)?;
+        let name = file.name().to_owned();
+        let text = file.into_text(FILE_BYTES_MAX).map_err(unread)?;
         // The error names the file.
         let found =
             line_of_token(&text).and_then(|line| Self::parse(line).map_err(|error| error.to_string()));
-        found.map_err(|cause| failed(std::io::Error::new(ErrorKind::InvalidData, cause)))
+        found.map_err(|cause| SecretError::Read {
+            path: name,
+            error: std::io::Error::new(ErrorKind::InvalidData, cause),
+        })
     }
 
     /// The secret text. Do not log it.

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::routing::post;
 use clap::{Parser, Subcommand};
 use quorate_node::{Node, StateMachine};
+use quorate_service::extension::cli::output;
 use quorate_service::{ApiError, Command, Failure, Global, Json, ServeArgs, Service};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -54,8 +55,8 @@ async fn visit(State(node): State<Node<Visits>>) -> Result<Json<u64>, ApiError> 
 }
 
 async fn add(global: Global, count: u64) -> Result<(), Failure> {
-    println!("{}", global.connect::<Visits>()?.propose(&count).await?);
-    Ok(())
+    let visits = global.connect::<Visits>()?.propose(&count).await?;
+    output::line(&visits.to_string())
 }
 
 fn start_logger() {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_node::{Feed, StateMachine, Time};
+use quorate_service::extension::cli::output;
 use quorate_service::{Client, Failure};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -204,8 +205,7 @@ pub async fn run(subcommand: Subcommand, client: Client<Queue>) -> Result<(), Fa
         Subcommand::Cancel { id } => Command::Cancel { id },
     };
     match client.propose(&command).await? {
-        Response::Refused(cause) => return Err(Failure::other(cause)),
-        response => println!("{response:?}"),
+        Response::Refused(cause) => Err(Failure::other(cause)),
+        response => output::line(&format!("{response:?}")),
     }
-    Ok(())
 }

@@ -26,7 +26,6 @@ const INTERNAL: &[&str] = &[
     "server/disk",
     "server/http/leases.rs EXAMINED_MAX",
     "server/node.rs DISK_READS_MAX",
-    "service/cli/files.rs LINKS_MAX",
     "service/cli/logger.rs",
     "service/cli/traces.rs",
     "service/client",

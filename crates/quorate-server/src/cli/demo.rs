@@ -56,7 +56,7 @@ pub(crate) struct DemoArgs {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     clients: u16,
     /// Directory for the data of the nodes; must be empty or not exist [default: a temporary directory]
-    #[arg(long)]
+    #[arg(long, value_parser = quorate_service::extension::cli::path())]
     dir: Option<PathBuf>,
     /// Keep the cluster running until Ctrl-C, with some load, and kill its leader twice a minute
     #[arg(long)]

@@ -9,7 +9,7 @@ use quorate_node::NodeId;
 use quorate_node::membership::create_cluster;
 use quorate_node::show::quoted;
 use quorate_service::Failure;
-use quorate_service::extension::cli::Exit;
+use quorate_service::extension::cli::{Exit, path};
 use serde_json::json;
 
 use crate::cli::{ServerGlobal, output};
@@ -20,10 +20,10 @@ use crate::old_store::{OldStore, state_of};
 #[derive(Debug, clap::Args)]
 pub(crate) struct MigrateArgs {
     /// Data directory of a stopped node; repeat it for a majority of the voters
-    #[arg(long, required = true, value_name = "DIR")]
+    #[arg(long, required = true, value_name = "DIR", value_parser = path())]
     from: Vec<PathBuf>,
     /// New directory, in which each member of the new cluster gets its data directory
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path())]
     to: PathBuf,
     /// Id and peer address of a member of the new cluster; repeat it for each member
     #[arg(long = "member", required = true, value_name = "ID=HOST:PORT", value_parser = member)]

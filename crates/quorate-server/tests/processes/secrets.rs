@@ -111,6 +111,8 @@ async fn no_error_shows_a_secret_argument() {
             "status --token-file=X",
             "status --ca=X",
             "token revoke X",
+            "restore --from=X --data restored",
+            "dump --from=X",
             "member add X",
             "serve --config=X",
             "serve --id 1 --cert node.pem --key X",

@@ -22,7 +22,8 @@ Exit codes:
   6  outcome unknown: the change may have been made; read the state before
      trying again
   7  no server could be reached
-  8  serve: this node is no longer a member";
+  8  serve: this node is no longer a member
+If the reader of its output has closed the pipe, a command exits with 141.";
 
 /// Why a command failed: a message, and an exit code.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,6 +15,7 @@ use crate::cli::output::{self, thousands};
 use crate::cli::{self, Global, Reach, balance};
 use crate::groups::scope::GroupSet;
 use crate::groups::{CreateGroups, GroupsReply, MoveGroup, ReleaseTimers, RemoveGroup, SkipGroupEntry};
+use crate::paths::{path, path_or_stream};
 
 /// The command `group` of a fleet, for a program with its own parser: add the variant `Group(GroupArgs)` to its subcommands.
 #[derive(Debug, Args)]
@@ -99,14 +100,14 @@ enum GroupCommand {
     },
     /// Divide the backup of a single group among new groups; repeat it after an interruption
     Import {
-        /// The file of `backup`, from the cluster with one group
-        #[arg(long, value_name = "FILE")]
+        /// The file of `backup`, from the cluster with one group; - is standard input
+        #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
         from: PathBuf,
     },
     /// Continue the groups whose majority is removed or damaged, from the newest logs on the members; first take all survivors in with `recover --into`, because writes that no member has are lost
     Recover {
         /// New file for the states of these replicas; after an interruption, continue with `group restore --from FILE`
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = path())]
         to: PathBuf,
     },
 }

@@ -1,6 +1,7 @@
 //! Parses the command line. Errors repeat no argument that may be secret.
 
 use std::ffi::OsString;
+use std::io::{self, Write as _};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand as _};
@@ -15,13 +16,22 @@ use crate::config::upgrade_step;
 pub(crate) fn main<T: FromArgMatches>(command: Command) -> T {
     let mut command = help::with_completions(prefer_own(command));
     let arguments: Vec<_> = std::env::args_os().collect();
-    let matches = matches(&command, &arguments).unwrap_or_else(|error| error.exit());
+    let matches = matches(&command, &arguments).unwrap_or_else(|error| exit(&error));
     if let Some(script) = help::completions(&mut command, &matches) {
         std::process::exit(
             output::bytes(script.as_bytes()).map_or_else(|failure| failure.report(false), |()| 0).into(),
         );
     }
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+}
+
+/// Prints an error or the help. The parser's own way to do so would exit with 0 after a help that could not be written.
+fn exit(error: &clap::Error) -> ! {
+    let code = match error.print().and_then(|()| io::stdout().flush()) {
+        Err(cause) if !error.use_stderr() => output::unprinted(&cause).report(false).into(),
+        _ => error.exit_code(),
+    };
+    std::process::exit(code)
 }
 
 /// Applications may have had commands with these names before the service got them. They keep theirs.

@@ -18,21 +18,22 @@ use serde_json::json;
 use crate::application::Application;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::{Global, output};
+use crate::paths::path;
 
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     /// Data directories of stopped nodes
-    #[arg(required = true, value_name = "DIR")]
+    #[arg(required = true, value_name = "DIR", value_parser = path())]
     dirs: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// Data directory of the stopped node with the newest log
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = path())]
     data: PathBuf,
     /// Data directory of another stopped node, to compare its log; repeat it for each
-    #[arg(long = "survivor", value_name = "DIR")]
+    #[arg(long = "survivor", value_name = "DIR", value_parser = path())]
     survivors: Vec<PathBuf>,
     /// Number of log entries that may be lost, although other nodes hold them
     #[arg(long, value_name = "ENTRIES", default_value_t = 0)]

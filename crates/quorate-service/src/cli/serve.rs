@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{Stream, StreamExt as _, poll_fn, select};
@@ -60,9 +60,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, clap::Args)]
 #[command(about = None, long_about = None)]
 pub struct ServeArgs {
-    /// TOML file with the same options as these flags
-    #[arg(long, value_name = "FILE")]
+    /// TOML file with the same options as these flags; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = crate::paths::path_or_stream())]
     config: Option<PathBuf>,
+    /// The content of that file, once it was read. A pipe cannot be read again.
+    #[arg(skip)]
+    config_text: OnceLock<String>,
     #[command(flatten)]
     options: Options,
     /// Shut down when standard input ends, so that no child process outlives its parent
@@ -72,7 +75,7 @@ pub struct ServeArgs {
 
 impl From<Options> for ServeArgs {
     fn from(options: Options) -> Self {
-        Self { config: None, options, exit_with_stdin: false }
+        Self { config: None, config_text: OnceLock::new(), options, exit_with_stdin: false }
     }
 }
 
@@ -83,19 +86,24 @@ impl ServeArgs {
     ///
     /// If the configuration file is unreadable or invalid.
     pub fn listen(&self) -> Result<String, Failure> {
-        Ok(self.clone().with_file()?.options.listen.unwrap_or_else(|| LISTEN.to_owned()))
+        Ok(self.all_options()?.listen.unwrap_or_else(|| LISTEN.to_owned()))
     }
 
-    fn with_file(mut self) -> Result<Self, Failure> {
-        if let Some(path) = self.config.take() {
-            self.options = self.options.with_file(&path)?;
-        }
-        Ok(self)
+    fn all_options(&self) -> Result<Options, Failure> {
+        let Some(path) = &self.config else { return Ok(self.options.clone()) };
+        let text = match self.config_text.get() {
+            Some(text) => text,
+            None => {
+                let text = crate::config::read_file(path)?;
+                self.config_text.get_or_init(|| text)
+            }
+        };
+        Ok(self.options.clone().with_text(path, text)?)
     }
 
     /// Adds the options in the file, and checks all.
     fn checked(self) -> Result<(Options, Settings), Failure> {
-        let options = self.with_file()?.options;
+        let options = self.all_options()?;
         let settings = options.clone().settings()?;
         options.listen.iter().chain(&options.peer_listen).try_for_each(|address| check_interface(address))?;
         settings.admin_token.as_deref().map_or(Ok(()), first_token::check_name)?;

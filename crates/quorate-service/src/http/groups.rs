@@ -18,13 +18,13 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
 use quorate_host::Host;
-use quorate_host::fs::{File, OpenOptions};
+use quorate_host::fs::File;
+use quorate_host::new_file::unnamed_in;
 use quorate_node::ProposeError;
 use quorate_node::fleet::{
     BalancingChange, EncodedState, Fleet, GroupError, GroupId, GroupSurvey, ListedGroup, Placement, Restored,
 };
 use quorate_node::recovery::BackupError;
-use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 
 use super::app::{App, time_limit};
@@ -34,6 +34,7 @@ use super::json::JsonBody;
 use super::state_upload::StateUpload;
 use super::{RETRY_AFTER_MS, UNBUFFERED};
 use crate::api::Done;
+use crate::cli::input_file::temporary_folder;
 use crate::groups::scope::GroupSet;
 use crate::groups::{
     BalancingReply, CreateGroups, GroupsReply, MoveGroup, PIECE_BYTES, ReleaseTimers, Remaining, RemoveGroup,
@@ -274,8 +275,7 @@ async fn import(
 
 /// Copies an upload to a file. The file loses its name while it is empty, so that a crash leaves no data behind.
 async fn unnamed_copy(mut rest: EncodedState) -> io::Result<File> {
-    let create = || OpenOptions::new().read(true).write(true).open(NamedTempFile::new()?.path());
-    let mut file = Host::default().blocking(create).await??;
+    let mut file = Host::default().blocking(|| unnamed_in(&temporary_folder())).await??;
     while rest.size() > 0 {
         let piece;
         (piece, rest) = rest.split(PIECE_BYTES).await?;

@@ -143,3 +143,16 @@ impl<S: StateMachine, H: Clone + Send + Sync + 'static> ServiceParts<S, H> {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::paths::unchecked_paths;
+
+    #[test]
+    fn each_path_is_checked() {
+        let own = clap::Arg::new("own").long("own").value_parser(clap::value_parser!(std::path::PathBuf));
+        let command = ServiceCli::<WithGroups<NoSubcommand>>::command().name("shop").arg(own);
+        assert_eq!(unchecked_paths(&command), ["shop own"]);
+    }
+}

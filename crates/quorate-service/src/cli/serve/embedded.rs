@@ -140,7 +140,7 @@ impl<H: Send + 'static> Embedded<H> {
         prefix: &str,
         start: impl FnOnce(Builder) -> BoxFuture<'static, Result<(H, Arc<dyn Hosted>), StartError>>,
     ) -> Result<Self, Failure> {
-        let mut arguments = arguments.with_file()?;
+        let mut arguments = ServeArgs::from(arguments.all_options()?);
         arguments.options.listen.get_or_insert_with(|| address.to_string());
         let (options, settings) = arguments.checked()?;
         let mistakes = [
