@@ -8,6 +8,8 @@ mod backups;
 mod bad_input;
 mod browser;
 mod cluster;
+#[cfg(all(target_os = "linux", feature = "disk"))]
+mod command_table;
 mod commands;
 mod deployment;
 mod disasters;
