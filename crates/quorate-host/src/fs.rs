@@ -38,6 +38,8 @@ pub struct Metadata {
     pub len: u64,
     /// The kind and the permissions.
     pub mode: u32,
+    /// The id of the [user](crate::User) to whom it belongs.
+    pub owner: u32,
     pub device: u64,
     pub inode: u64,
 }

@@ -16,10 +16,12 @@ pub mod locked;
 pub mod memory;
 pub mod new_file;
 pub mod probe;
+pub mod read_only;
 mod real;
 #[cfg(feature = "testing")]
 pub mod simulated;
 mod system;
+mod user;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -41,6 +43,7 @@ use self::clock::ClockReading;
 pub use self::directory::HostDirectory;
 pub use self::real::lacks_descriptors;
 use self::system::System;
+pub use self::user::User;
 
 /// A machine. The default is the one on which the calling code runs. Cheap to clone.
 #[derive(Clone)]
@@ -56,6 +59,9 @@ pub struct Listener {
 
 impl Default for Host {
     fn default() -> Self {
+        if let Some(view) = read_only::current() {
+            return Self(view);
+        }
         #[cfg(feature = "testing")]
         if let Some(process) = simulated::current() {
             return Self(process);
@@ -127,6 +133,16 @@ impl Host {
     /// The path by which code that calls the operating system itself reaches a file of this host. `None` if only [`fs`] reaches it.
     pub fn native_path<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         self.0.native_path(path)
+    }
+
+    /// Whether this is a [read-only view](read_only) of a host.
+    pub fn is_read_only(&self) -> bool {
+        self.0.is_read_only()
+    }
+
+    /// The effective [user](User) of this process.
+    pub fn user_id(&self) -> u32 {
+        self.0.user_id()
     }
 
     /// Whether standard error is a terminal.

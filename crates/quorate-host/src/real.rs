@@ -141,6 +141,14 @@ impl System for Real {
         std::process::id()
     }
 
+    fn user_id(&self) -> u32 {
+        rustix::process::geteuid().as_raw()
+    }
+
+    fn user_name(&self, id: u32) -> Option<String> {
+        Some(nix::unistd::User::from_uid(id.into()).ok()??.name)
+    }
+
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Listener>> {
         Box::pin(async move {
             let listener = bind(&addr).await?;
@@ -267,11 +275,11 @@ impl Handle for File {
     }
 
     fn try_lock(&self) -> io::Result<bool> {
-        match flock(self, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+        try_flock(self, FlockOperation::NonBlockingLockExclusive)
+    }
+
+    fn try_lock_shared(&self) -> io::Result<bool> {
+        try_flock(self, FlockOperation::NonBlockingLockShared)
     }
 
     fn unlock(&self) {
@@ -296,9 +304,17 @@ fn ipv4_fallback(addr: &str, error: &io::Error) -> Option<String> {
     (Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT)).then(|| format!("0.0.0.0:{port}"))
 }
 
+fn try_flock(file: &File, operation: FlockOperation) -> io::Result<bool> {
+    match flock(file, operation) {
+        Ok(()) => Ok(true),
+        Err(Errno::WOULDBLOCK) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 fn metadata(found: fs::Metadata) -> Metadata {
     let (is_dir, is_file, len, mode) = (found.is_dir(), found.is_file(), found.len(), found.mode());
-    Metadata { is_dir, is_file, len, mode, device: found.dev(), inode: found.ino() }
+    Metadata { is_dir, is_file, len, mode, owner: found.uid(), device: found.dev(), inode: found.ino() }
 }
 
 /// Whether an error says that the process or the system has too many open files.

@@ -30,6 +30,11 @@ pub(super) trait System: Send + Sync + RefUnwindSafe {
     fn random(&self) -> u64;
     fn build_id(&self) -> u64;
     fn process_id(&self) -> u32;
+    fn user_id(&self) -> u32;
+    fn user_name(&self, id: u32) -> Option<String>;
+    fn is_read_only(&self) -> bool {
+        false
+    }
     /// How many times longer than usual the intervals of background checks are.
     fn pace(&self) -> u32 {
         1
@@ -76,6 +81,10 @@ pub(super) trait Handle: StoredFile + RefUnwindSafe {
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn metadata(&self) -> io::Result<Metadata>;
     fn free(&self) -> io::Result<u64>;
+    /// Takes a lock that excludes only exclusive ones, and needs no right to write. The default excludes all others.
+    fn try_lock_shared(&self) -> io::Result<bool> {
+        self.try_lock()
+    }
     /// Takes an exclusive lock. Returns `false` if it is taken.
     fn try_lock(&self) -> io::Result<bool>;
     fn unlock(&self);

@@ -1,7 +1,7 @@
 //! Creates and replaces files and directories atomically: after a crash, each has its old content or its new one. The helpers `overwrite`
 //! and `remove_all` are not atomic.
 //!
-//! These functions are for the small files of a data directory, and for new directories. `storage/replace.rs` builds on them to replace
+//! These functions are for the small files of a data directory, and for its folders. `storage/replace.rs` builds on them to replace
 //! many files together.
 
 use std::ffi::OsStr;
@@ -28,7 +28,7 @@ pub(crate) fn read_text(file: &Path) -> io::Result<String> {
     String::from_utf8(read_small(file)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Creates a directory with everything that `fill` writes, or not at all. The directory may exist if it is empty.
+/// Creates a missing folder of a data directory with everything that `fill` writes, or not at all.
 ///
 /// Until it is complete, it has another name. A process that was killed leaves that directory behind, and the next call
 /// replaces it.
@@ -37,9 +37,6 @@ pub(crate) fn create_whole<T>(
     fill: impl FnOnce(&Path) -> Result<T, StartError>,
 ) -> Result<T, StartError> {
     let failed = |error: io::Error| StartError::io("create", dir, &error);
-    if !is_free(dir).map_err(failed)? {
-        return Err(failed(io::ErrorKind::AlreadyExists.into()));
-    }
     let unfinished = unfinished_name(dir).ok_or_else(|| failed(io::Error::other("give its name")))?;
     let _lock = open_unfinished(&unfinished)?;
     let created = fill(&unfinished).and_then(|created| {
@@ -59,24 +56,6 @@ pub(crate) fn create_whole<T>(
 /// The name of a file or directory until it is complete; `None` if `path` does not end with a name.
 pub(crate) fn unfinished_name(path: &Path) -> Option<PathBuf> {
     Some(path.with_file_name([path.file_name()?, OsStr::new(".unfinished")].join(OsStr::new(""))))
-}
-
-/// Whether a directory does not exist, or can be replaced because it is empty.
-fn is_free(dir: &Path) -> io::Result<bool> {
-    let device = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.device);
-    let entries = match fs::list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        entries => entries?,
-    };
-    if !entries.is_empty() {
-        return Ok(false);
-    }
-    if device(dir)? != device(parent(dir))? {
-        return Err(io::Error::other(
-            "it is a mount point, which cannot be replaced; give a directory in it",
-        ));
-    }
-    Ok(true)
 }
 
 /// Creates an empty directory, or empties what an earlier process left behind. Returns its lock.

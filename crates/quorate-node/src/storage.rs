@@ -3,6 +3,7 @@
 //! | name | holds |
 //! |---|---|
 //! | `identity`, `lock` | node id, uid, incarnation and cluster id; locked while a process uses the directory |
+//! | `identity.unfinished` | the identity, until a restore has filled the directory |
 //! | `log/`, `snapshots/`, `state/` | the log, snapshot files, and a state on disk. Each may be on a disk of its own |
 //! | `groups/`, `fleet` | the shared log and the snapshots of a fleet's replicas; how often that log was opened |
 //! | `parts`, `log/owner` | what the last start found, and to which directory the log belongs |
@@ -22,9 +23,10 @@
 //! | `change`, `recovered` | a committed replacement of the log or the snapshots; the result of a recovery |
 //!
 //! Of these small files, only `identity`, `checksums` and `diverged` are binary. Versions that do not know one of the others ignore it.
+//! A new one belongs into `DATA_FILES` of `folders`.
 //!
-//! A start opens `identity` first, which completes an interrupted `replace` and checks the `folders`. Then `open` opens the log, the
-//! snapshots and the state.
+//! A start opens `identity` first, which checks the `ownership`, completes an interrupted `replace` and checks the `folders`. Then `open`
+//! opens the log, the snapshots and the state. A restore fills a `new_directory`.
 
 pub(crate) mod audit_files;
 pub(crate) mod backup_file;
@@ -41,7 +43,9 @@ pub(crate) mod join_file;
 pub(crate) mod log;
 pub(crate) mod log_only;
 pub(crate) mod memory;
+pub(crate) mod new_directory;
 pub(crate) mod open;
+pub(crate) mod ownership;
 pub(crate) mod quarantine;
 pub(crate) mod replace;
 pub(crate) mod skip;

@@ -90,10 +90,8 @@ async fn a_damaged_or_foreign_file_is_named_and_leaves_nothing_behind() {
 
     let taken = restore(&file, place.dir(1), 1, Words::default()).unwrap_err();
     assert!(taken.to_string().contains("give another directory"), "{taken}");
-    // A process that was killed leaves an unfinished directory behind.
-    fs::create_dir_all(dir.with_extension("unfinished").join("log")).unwrap();
     restore(&file, &dir, 1, Words::default()).unwrap();
-    // So can a snapshot be restored that is all that is left of a node.
+    // A snapshot can be restored too, if it is all that is left of a node.
     let snapshot = fs::list(place.dir(1).join("snapshots")).unwrap().remove(0).path;
     restore(snapshot, place.dir(6), 1, Words::default()).unwrap();
 }

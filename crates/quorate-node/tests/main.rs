@@ -11,6 +11,7 @@ mod command_types;
 mod commands;
 mod common;
 mod damage;
+mod data_directory;
 mod divergence;
 mod encodings;
 mod exactly_once;

@@ -191,9 +191,9 @@ fn a_backup_is_restored_on_another_machine_whenever_its_power_fails() {
     other.sync_all();
     for changes in 0.. {
         other.fail_power_after(Some(changes));
-        let _ = other.with(|| restore("/backup", DATA, 2, Words::default()));
+        let restored = other.with(|| restore("/backup", DATA, 2, Words::default()));
         other.fail_power_after(None);
-        if other.with(|| fs::exists(DATA)) {
+        if restored.is_ok() {
             assert!(changes > 30);
             break;
         }

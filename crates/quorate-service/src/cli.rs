@@ -122,7 +122,7 @@ pub enum Command {
     /// Create certificates, with which members prove who they are
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Show what stopped nodes hold, to find the newest log after the loss of a quorum
+    /// Show what stopped nodes hold, to find the newest log after the loss of a quorum; only reads
     Inspect(recover::InspectArgs),
     /// Make a stopped node the only member of a new cluster, after the loss of a quorum
     Recover(recover::RecoverArgs),

@@ -176,6 +176,7 @@ const WALL_CLOCK: Ban = Ban {
         ("crates/quorate-host/src/lib.rs", ALL),
         ("crates/quorate-host/src/system.rs", ALL),
         ("crates/quorate-node/src/api/time.rs", ALL),
+        ("crates/quorate-host/src/read_only.rs", ALL),
         ("crates/quorate-host/src/real.rs", ALL),
         ("crates/quorate-host/src/simulated/clocks.rs", ALL),
         ("crates/quorate-host/src/simulated/process.rs", ALL),

@@ -21,6 +21,8 @@ use crate::system::Handle;
 const CAPACITY: u64 = 64 * 1024 * 1024;
 /// The inode of the top folder of a disk. No file has it.
 const ROOT: u64 = 0;
+/// The only user of a simulated machine.
+pub(super) const USER_ID: u32 = 1000;
 
 /// The disks of a machine.
 pub(super) struct Disks {
@@ -183,7 +185,10 @@ impl Disks {
         let file = file.filter(|_| !volume.folders.contains(&inode));
         let (is_file, len) = (file.is_some(), file.as_ref().map_or(Ok(0), SimFile::size)?);
         let mode = if is_file { 0o600 } else { 0o700 };
-        Ok((file, Metadata { is_dir: !is_file, is_file, len, mode, device: volume.device, inode }))
+        Ok((
+            file,
+            Metadata { is_dir: !is_file, is_file, len, mode, owner: USER_ID, device: volume.device, inode },
+        ))
     }
 
     /// The disk of a path, and its name there. The top folder of a disk has none, and gives the error `at_root`.

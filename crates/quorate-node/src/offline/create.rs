@@ -12,16 +12,15 @@ use quorate::{LogId, Membership};
 use crate::api::builder::Builder;
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, Member, NodeId};
-use crate::atomic_files::create_whole;
 use crate::state::application::cluster_version::ClusterVersion;
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
 use crate::state::records::header::FrozenState;
 use crate::state::records::raft_types::{AppliedPosition, KnownMembers, StoredMembership};
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, write_snapshot};
-use quorate_host::HostDirectory;
+use crate::storage::new_directory::{self, NewDirectory};
+use quorate_host::{HostDirectory, fs};
 
 /// Creates the data directories of a new cluster whose members all begin with `state` instead of an empty one.
 ///
@@ -36,7 +35,8 @@ use quorate_host::HostDirectory;
 ///
 /// # Errors
 ///
-/// `dir` must be empty, or not exist. An error leaves it so.
+/// `dir` or the directory of a member holds the data of a node, or belongs to another user. An error leaves them as they were. If the process
+/// is killed, call this again.
 ///
 /// ```
 /// # use quorate_node::membership::create_cluster;
@@ -68,44 +68,45 @@ pub fn create_cluster<S: StateMachine>(
     for (id, addr) in members {
         Builder::new(*id, member_dir(dir, *id), (*addr).to_owned()).check()?;
     }
-    create_whole(dir, |unfinished| create_in(unfinished, members, &ApplicationState::new(state), index))
+    new_directory::check_free(dir)?;
+
+    let existed = fs::symlink_metadata(dir).is_ok();
+    let directories: Vec<_> =
+        members.keys().map(|id| NewDirectory::new(&member_dir(dir, *id), *id)).collect();
+    let created = new_directory::create(&directories, || {
+        fs::sync_parent(dir).map_err(|error| StartError::io("sync", fs::parent(dir), &error))?;
+        fill(&directories, members, &ApplicationState::new(state), index)
+    });
+    created.inspect_err(|_| new_directory::remove_if_new(dir, existed))
 }
 
-fn create_in<S: StateMachine>(
-    dir: &Path,
+/// `directories` are those of the `members`, in their order.
+fn fill<S: StateMachine>(
+    directories: &[NewDirectory],
     members: &BTreeMap<NodeId, &str>,
     state: &Arc<ApplicationState<S>>,
     index: u64,
-) -> Result<ClusterId, StartError> {
-    let mut identities = Vec::new();
-    for (id, addr) in members {
-        identities.push((DirectoryIdentity::open(&member_dir(dir, *id), *id, true)?, *addr));
-    }
-    let Some((first, _)) = identities.first() else {
-        return Err(StartError::Storage { cause: "a cluster needs a member".to_owned() });
-    };
-    let cluster = first.bootstrap_cluster_id();
+) -> Result<(), StartError> {
+    let Some(first) = members.keys().next() else { return Ok(()) };
     // No vote is stored. The core campaigns only with a leader id above that of its last log id (`outgrow_log`). So the first member
     // leads in term 2 or later. The others have greater node ids, and may lead in term 1.
-    let last = LogId::new(LeaderId { term: 1, node_id: first.node_id() }, index);
-    let nodes: BTreeMap<NodeId, Member> = identities
+    let last = LogId::new(LeaderId { term: 1, node_id: *first }, index);
+    let nodes: BTreeMap<NodeId, Member> = members
         .iter()
-        .map(|(identity, addr)| (identity.node_id(), Member::new(identity.uid(), *addr)))
+        .zip(directories)
+        .map(|((id, addr), directory)| (*id, Member::new(directory.uid(), *addr)))
         .collect();
     let membership = <StoredMembership>::new(Some(last), Membership::from(nodes));
     let members = Arc::new(KnownMembers { membership, ..KnownMembers::default() });
     let mut position = AppliedPosition { applied: Some(last), members, ..AppliedPosition::default() };
     position.extras.version = ClusterVersion::NEWEST;
-    for (identity, _) in &identities {
-        let dir = member_dir(dir, identity.node_id());
+    for NewDirectory { path: dir, .. } in directories {
         let freeze = || FrozenState::new(position.clone(), state.freeze());
         let written = write_snapshot(&dir.join(SNAPSHOTS), &**state, freeze)
-            .and_then(|()| create_log(HostDirectory::open(dir.join(LOG))?, None))
-            .and_then(|()| identity.mark_parts())
-            .and_then(|()| identity.adopt(cluster, false));
-        written.map_err(|error| StartError::io("write", &dir, &error))?;
+            .and_then(|()| create_log(HostDirectory::open(dir.join(LOG))?, None));
+        written.map_err(|error| StartError::io("write", dir, &error))?;
     }
-    Ok(cluster)
+    Ok(())
 }
 
 fn member_dir(dir: &Path, id: NodeId) -> PathBuf {

@@ -22,7 +22,7 @@ use crate::storage::log::{at_once, refusal, unusable};
 use crate::storage::quarantine;
 use crate::storage::replace::{self, Recovered};
 use crate::storage::state_folders::StateFolders;
-use quorate_host::{HostDirectory, fs};
+use quorate_host::{HostDirectory, fs, read_only};
 
 /// What a stopped node holds. Compare the survivors of a cluster with it before you [`recover`](crate::recovery::recover) one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -54,17 +54,17 @@ pub struct Survivor {
 
 /// Reads the data directory of a stopped node. Blocks while it reads the whole log.
 ///
-/// This opens the directory as a start does: a write or a recovery that a crash interrupted is completed or removed.
-/// It also counts as a start, so it rewrites the identity. The directory must be writable.
+/// This opens no file for writing, so the disk may be read-only, and any user who can read the directory may call it. The result is what
+/// the next start would find: a write or a recovery that a crash has interrupted is completed or removed, but only in memory.
 ///
 /// # Errors
 ///
 /// Those of a start, for example if a process uses the directory, or its log is damaged.
 pub fn inspect(dir: impl AsRef<Path>) -> Result<Survivor, StartError> {
-    Stopped::open(dir.as_ref()).map(|stopped| stopped.survivor)
+    read_only::run(|| Stopped::open(dir.as_ref()).map(|stopped| stopped.survivor))
 }
 
-/// The open data directory of a stopped node.
+/// The open data directory of a stopped node. Outside of a [read-only view](read_only), opening it counts as a start.
 pub(crate) struct Stopped {
     pub(crate) identity: DirectoryIdentity,
     pub(crate) snapshots: NodeSnapshots,

@@ -31,7 +31,7 @@ use crate::storage::identity::DirectoryIdentity;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::replace::{self, DirectoryPart, Recovered, Recovery};
 use crate::storage::state_folders::{self, StateFolders};
-use crate::storage::{folders, join_file, log_only};
+use crate::storage::{folders, join_file, log_only, ownership};
 use quorate_host::{Host, HostDirectory};
 
 /// The parts that a recovery replaces.
@@ -151,6 +151,7 @@ pub fn recover<S: StateMachine>(
     machine: S,
 ) -> Result<Recovered, RecoverError> {
     let dir = dir.as_ref();
+    ownership::check(dir)?;
     log_only::refuse(dir)?;
     check_commands::<S>(dir)?;
     state_folders::refuse(dir)?;
@@ -178,6 +179,7 @@ pub fn recover_on_disk<S: DiskStateMachine>(
     lose_entries: u64,
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Recovered, RecoverError> {
+    ownership::check(dir.as_ref())?;
     let types = check_commands::<crate::state::application::disk_state_machine::Disk<S>>(dir.as_ref())?;
     recover_state(dir.as_ref(), others, lose_entries, StoreOpener::new(open), Some(types))
 }

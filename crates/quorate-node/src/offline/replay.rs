@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_host::read_only;
 use serde::Serialize;
 
 use crate::api::error::{StartError, StopReason};
@@ -24,7 +25,7 @@ use crate::state::checks::divergences::MAIN;
 use crate::state::replicated::ReplicatedState;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::backup_file::BackupError;
-use crate::storage::{log_only, state_folders};
+use crate::storage::{log_only, ownership, state_folders};
 
 const NO_CHECKPOINT: &str = "the node has stored no checksums for the end of its log; run it with its former program and with \
                              verifications on, stop it in order, and copy it again";
@@ -119,18 +120,21 @@ impl ReplayError {
 /// Tries a program on the data directory of a stopped node, or on a copy: applies the committed entries after its snapshot, and
 /// [compares](crate::docs::divergence) responses and state with those at the node's last [`shutdown`](crate::Node::shutdown).
 ///
-/// `machine` is the state before any command. Uses no network, and changes no more than [`inspect`](crate::recovery::inspect). Blocks.
+/// `machine` is the state before any command. Uses no network, and only reads, like [`inspect`](crate::recovery::inspect). Blocks.
 ///
 /// # Errors
 ///
 /// [`ReplayError`]. A difference is no error: check [`Replay::verdict`].
 pub fn replay<S: StateMachine>(dir: impl AsRef<Path>, machine: S) -> Result<Replay, ReplayError> {
     let dir = dir.as_ref();
-    log_only::refuse(dir)?;
-    state_folders::refuse(dir)?;
-    let state = ReplicatedState::new(ApplicationState::new(machine));
-    state.set_command_types(check_commands::<S>(dir, false)?);
-    replay_in_memory(dir, &mut Stopped::open(dir)?, &state)
+    read_only::run(|| {
+        ownership::check(dir)?;
+        log_only::refuse(dir)?;
+        state_folders::refuse(dir)?;
+        let state = ReplicatedState::new(ApplicationState::new(machine));
+        state.set_command_types(check_commands::<S>(dir, false)?);
+        replay_in_memory(dir, &mut Stopped::open(dir)?, &state)
+    })
 }
 
 /// A program that a start would refuse must not pass, even if the commands that are left in the log give the same results.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
+use std::slice;
 use std::sync::Arc;
 
 use quorate::vote::leader_id_adv::LeaderId;
@@ -15,7 +16,6 @@ use quorate::{LogId as RawLogId, Membership};
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::time::Time;
-use crate::atomic_files::create_whole;
 use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
@@ -33,9 +33,9 @@ use crate::storage::backup_file::{
 };
 use crate::storage::backup_location::BackupLocation;
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::identity::DirectoryIdentity;
 use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
+use crate::storage::new_directory::{self, NewDirectory};
 use crate::storage::state_folders::StateFolders;
 use quorate_host::fs::File;
 use quorate_host::{Host, HostDirectory};
@@ -48,6 +48,8 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// Creates the data directory of a new cluster that begins with the state of a backup. Its only member is the node with
 /// this id; start it without `bootstrap` or `join`, and let further nodes join it, with empty directories.
 ///
+/// `dir` may be any directory in which a new node could start: a missing or empty one, a mount point, or a link.
+///
 /// `machine` is the state before any command. The new cluster has an id of its own, so members of the old one are
 /// rejected. Log indexes continue after a gap, because clients may have seen later ones than the backup holds; see
 /// [`StateMachine::restored`]. The gap is at least 10⁹, and differs each time: two clusters that are restored from one
@@ -59,7 +61,8 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// # Errors
 ///
 /// [`BackupError::Damaged`] if the file is damaged, incomplete, or of another application. [`BackupError::Io`] if `dir`
-/// holds anything. An error leaves `dir` as it was.
+/// holds the data of a node, or belongs to another user. An error leaves `dir` as it was. If the process is killed, no node starts from
+/// the incomplete directory; call this again.
 ///
 /// ```
 /// # use quorate_node::recovery::restore;
@@ -96,11 +99,11 @@ pub fn restore<S: StateMachine>(
     let (state, replicated, info, meta) = load(file.name(), file.open()?, ApplicationState::new(machine))?;
     let commands = restored_commands(file.name(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let cluster_id = create_whole(dir, |dir| {
-        let identity = DirectoryIdentity::open(dir, id, true)?;
+    let new = NewDirectory::new(dir, id);
+    let cluster_id = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         // The node announces its address when it starts.
-        let member = Member::new(identity.uid(), "");
+        let member = Member::new(new.uid(), "");
         let last = begin_new_log(&state, &replicated, id, member, last)?;
         let log = HostDirectory::open(dir.join(LOG)).map_err(failed)?;
         // The node leads in a later term than this one.
@@ -109,9 +112,7 @@ pub fn restore<S: StateMachine>(
             .map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
-        record_restored(dir, info.cluster_id).map_err(failed)?;
-        identity.mark_parts().map_err(failed)?;
-        identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
+        record_restored(dir, info.cluster_id).map_err(failed)
     })?;
     Ok((cluster_id, info))
 }
@@ -204,11 +205,11 @@ fn restore_state(
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;
-    let created = create_whole(dir, |dir| {
-        let identity = DirectoryIdentity::open(dir, id, true)?;
+    let new = NewDirectory::new(dir, id);
+    let created = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
-        let (last, position) = position_beyond(id, Member::new(identity.uid(), ""), last)?;
-        let place = StoreLocation { opener, folders: Arc::new(StateFolders::of(dir)), owner: identity.uid() };
+        let (last, position) = position_beyond(id, Member::new(new.uid(), ""), last)?;
+        let place = StoreLocation { opener, folders: Arc::new(StateFolders::of(dir)), owner: new.uid() };
         let sessions = position.first_sessions();
         let state = read_whole_header::<NodeConfig>(&mut content).and_then(|(saved, _)| {
             place.create(position.with_extras(saved.extras.continued()), sessions, |engine| {
@@ -226,9 +227,7 @@ fn restore_state(
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
-        record_restored(dir, info.cluster_id).map_err(failed)?;
-        identity.mark_parts().map_err(failed)?;
-        identity.adopt(identity.bootstrap_cluster_id(), false).map_err(failed)
+        record_restored(dir, info.cluster_id).map_err(failed)
     });
     match (created, damage) {
         (Ok(cluster_id), _) => Ok((cluster_id, info)),

@@ -23,13 +23,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::error::StartError;
 use crate::api::member::{NodeId, Uid};
-use crate::atomic_files::{read_small, remove_file, replace_file, sync};
+use crate::atomic_files::{read_small, remove_all, remove_file, replace_file, spare_file, sync};
 use crate::storage::groups_folder::OPENINGS_FILE;
 use crate::storage::quarantine;
 use crate::storage::state_folders::{self, STATE};
 use quorate_host::fs;
 use quorate_host::probe::ProbedFolder;
 
+/// The file with the [identity](crate::storage::identity).
+pub(crate) const IDENTITY: &str = "identity";
+/// The identity of a [new directory](crate::storage::new_directory), until that is complete.
+pub(crate) const UNFINISHED_IDENTITY: &str = "identity.unfinished";
 /// The folder of the log.
 pub(crate) const LOG: &str = "log";
 /// The folder of the snapshots.
@@ -46,12 +50,53 @@ pub(crate) const FOLDERS: [ProbedFolder; 5] = [
     ProbedFolder { path: GROUPS, name: "the groups", is_for_votes: false },
 ];
 
+/// The folders that hold data, unless they are empty.
+pub(crate) const DATA_FOLDERS: [&str; 4] = [LOG, SNAPSHOTS, GROUPS, STATE];
+/// The small files that a node writes after its identity. A new node must not inherit any: with `log-only`, it would drop a restored state.
+const DATA_FILES: [&str; 22] = [
+    FOUND_FILE,
+    OPENINGS_FILE,
+    "change",
+    "checksums",
+    "clock",
+    "clock.copy",
+    "commands",
+    "diverged",
+    "examples",
+    "joining",
+    "log-only",
+    "own-starts",
+    "recovered",
+    "repair",
+    "replaced",
+    "restored",
+    "retired",
+    "returning",
+    "starts",
+    "timers-held",
+    "vote",
+    "voters",
+];
+
 /// The file in the log's folder that names its owner.
 const OWNER_FILE: &str = "owner";
 /// The file that says what the last start found.
 const FOUND_FILE: &str = "parts";
 /// The folder that some file systems have in their root.
 const LOST_AND_FOUND: &str = "lost+found";
+
+/// What a directory holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// No data: a start may format it, and a restore may fill it. It may be missing, or have empty folders and files of others.
+    Empty,
+    /// What an interrupted restore has left.
+    Unfinished,
+    /// The identity of a node.
+    Node,
+    /// Data under this name, but no identity.
+    Orphaned(&'static str),
+}
 
 /// The data directory that owns a folder, and the incarnation (`start`) that has last used it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,11 +278,64 @@ pub(crate) fn mark_log(log: &Path, owner: &FolderOwner) -> io::Result<()> {
     write(log, OWNER_FILE, owner)
 }
 
-/// The part of a directory that holds data although there is no identity.
-pub(crate) fn orphaned(dir: &Path) -> Option<&'static str> {
-    let has_data = |part: &&str| holds(&dir.join(part), |name| name != LOST_AND_FOUND).unwrap_or(false);
-    let was_used = || fs::exists(dir.join(FOUND_FILE)).then_some(FOUND_FILE);
-    [LOG, SNAPSHOTS, GROUPS].into_iter().find(has_data).or_else(was_used)
+/// What a directory holds. Changes nothing.
+pub(crate) fn contents(dir: &Path) -> Result<Contents, StartError> {
+    let read = || {
+        if is_file(&dir.join(IDENTITY))? {
+            return Ok(Contents::Node);
+        }
+        if is_file(&dir.join(UNFINISHED_IDENTITY))? {
+            return Ok(Contents::Unfinished);
+        }
+        for folder in DATA_FOLDERS {
+            if !data_in(&dir.join(folder))?.is_empty() {
+                return Ok(Contents::Orphaned(folder));
+            }
+        }
+        for file in DATA_FILES {
+            if is_file(&dir.join(file))? {
+                return Ok(Contents::Orphaned(file));
+            }
+        }
+        Ok(Contents::Empty)
+    };
+    read().map_err(|error: io::Error| StartError::io("read", dir, &error))
+}
+
+/// Removes durably what [`contents`] counts as data, except the identity. The folders stay, because they may be mount points or links.
+pub(crate) fn remove_data(dir: &Path) -> io::Result<()> {
+    for folder in DATA_FOLDERS.map(|name| dir.join(name)).into_iter().filter(|folder| fs::is_dir(folder)) {
+        for fs::DirEntry { path, is_dir, .. } in data_in(&folder)? {
+            if is_dir { remove_all(&path) } else { remove_file(&path) }?;
+        }
+        sync(&folder)?;
+    }
+    let spares = DATA_FILES.into_iter().chain([IDENTITY]).map(|name| spare_file(dir, name));
+    for file in spares.chain(DATA_FILES.map(|name| dir.join(name))) {
+        if is_file(&file)? {
+            remove_file(&file)?;
+        }
+    }
+    sync(dir)
+}
+
+/// The entries of a folder, which need not exist, without that of its file system.
+fn data_in(folder: &Path) -> io::Result<Vec<fs::DirEntry>> {
+    let entries = if_present(fs::list(folder))?.unwrap_or_default();
+    Ok(entries.into_iter().filter(|entry| entry.name() != LOST_AND_FOUND).collect())
+}
+
+fn is_file(path: &Path) -> io::Result<bool> {
+    Ok(if_present(fs::metadata(path))?.is_some_and(|found| !found.is_dir))
+}
+
+fn if_present<T>(found: io::Result<T>) -> io::Result<Option<T>> {
+    match found {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        found => found.map(Some),
+    }
 }
 
 /// Whether a directory has a snapshot, intact or not.

@@ -10,6 +10,7 @@ use quorate_host::fs;
 
 use crate::api::error::StartError;
 use crate::atomic_files::replace_file;
+use crate::storage::ownership;
 
 const FILE: &str = "timers-held";
 
@@ -23,9 +24,10 @@ pub(crate) const RELEASE: &str = "delete the file `timers-held` in its data dire
 ///
 /// # Errors
 ///
-/// If the file cannot be written.
+/// If the directory belongs to another user, or the file cannot be written.
 pub fn hold_timers(dir: impl AsRef<Path>) -> Result<(), StartError> {
     let dir = dir.as_ref();
+    ownership::check(dir)?;
     let text = format!("This node fires no timers. To release them, {RELEASE}.\n");
     replace_file(dir, FILE, text.as_bytes()).map_err(|error| StartError::io("write", dir, &error))
 }

@@ -34,11 +34,12 @@ use serde::{Deserialize, Serialize};
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, EntryId, NodeId, Uid};
 use crate::atomic_files::{
-    create_private_dir, parent, read_text, replace_file, replace_file_in_place, sync_parent,
+    create_private_dir, parent, read_text, remove_file, replace_file, replace_file_in_place, sync_parent,
 };
-use crate::storage::folders::{self, FolderOwner};
+use crate::storage::folders::{self, Contents, FolderOwner, IDENTITY as FILE, UNFINISHED_IDENTITY};
 use crate::storage::incarnations::add_own_start;
 use crate::storage::join_file;
+use crate::storage::ownership;
 use crate::storage::quarantine;
 use crate::storage::quarantine::create_first_log;
 use crate::storage::replace::{self, DirectoryPart, Recovery};
@@ -47,7 +48,6 @@ use quorate_host::Host;
 use quorate_host::fs::{self, File};
 use quorate_host::locked::FileLock;
 
-const FILE: &str = "identity";
 const FILE_NEW: &str = "identity.new";
 const LOCK_FILE: &str = "lock";
 /// Present if the directory must not be started again; its text says why.
@@ -160,6 +160,7 @@ impl DirectoryIdentity {
 
     /// As [`open`](Self::open). Without `repair`, a removed folder is an error.
     fn open_to(repair: bool, dir: &Path, node_id: NodeId, format: bool) -> Result<Self, StartError> {
+        ownership::check(dir)?;
         if !format && !Self::exists(dir) {
             refuse_orphaned_data(dir)?;
             return Err(StartError::NoData { dir: dir.to_owned() });
@@ -212,6 +213,7 @@ impl DirectoryIdentity {
 
     /// Opens the directory of any node, which must exist, with all of its folders.
     pub(crate) fn reopen(dir: &Path) -> Result<Self, StartError> {
+        ownership::check(dir)?;
         match load_either(dir)? {
             Some(body) => Self::open_to(false, dir, body.node_id, false),
             None => {
@@ -393,6 +395,38 @@ impl DirectoryIdentity {
     }
 }
 
+/// The identity of a [new directory](super::new_directory), as after its first opening.
+pub(super) struct NewIdentity(Body);
+
+impl NewIdentity {
+    pub(super) fn new(node_id: NodeId) -> Self {
+        Self(Body { incarnation: 1, ..Body::new(node_id) })
+    }
+
+    pub(super) fn uid(&self) -> Uid {
+        self.0.uid
+    }
+
+    pub(super) fn owner(&self) -> FolderOwner {
+        self.0.owner()
+    }
+
+    /// As [`DirectoryIdentity::bootstrap_cluster_id`].
+    pub(super) fn bootstrap_cluster_id(&self) -> ClusterId {
+        cluster_id_from(self.0.node_id, self.0.uid)
+    }
+
+    /// The content of its file, as a member of this cluster.
+    pub(super) fn encode(&self, cluster_id: ClusterId) -> io::Result<Vec<u8>> {
+        encode(&Body { cluster_id: Some(cluster_id), ..self.0.clone() })
+    }
+}
+
+/// The cluster in the file of a [`NewIdentity`]. `None` if the file cannot be read, or its directory was opened since.
+pub(super) fn unstarted_cluster(file: &Path) -> Option<ClusterId> {
+    load(file).ok()?.filter(|body| body.incarnation == 1)?.cluster_id
+}
+
 impl Body {
     /// The identity of a new directory.
     fn new(node_id: NodeId) -> Self {
@@ -441,6 +475,9 @@ impl IdentityFile {
         if let Err(error) = replace::tidy(&self.dir, quarantine::is_running(&self.dir)) {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot remove the files of an earlier change");
         }
+        // Release 0.1.5 formats a directory in which a restore has only just begun, and keeps the marker.
+        let marker = self.dir.join(UNFINISHED_IDENTITY);
+        remove_file(&marker).map_err(|error| StartError::io("remove", &marker, &error))?;
         Ok(folders::record_start(&self.dir, &last))
     }
 
@@ -582,9 +619,13 @@ pub(crate) fn rewrite(bytes: &[u8], file: &Path) -> Result<Vec<u8>, StartError> 
     encode(&decode(bytes, file)?).map_err(|error| StartError::io("write", file, &error))
 }
 
-/// Rejects a directory that has data but no identity: the identity was lost, and formatting would destroy the data.
+/// Rejects a directory that has data but no identity: the identity was lost or is unfinished, and formatting would destroy the data.
 fn refuse_orphaned_data(dir: &Path) -> Result<(), StartError> {
-    let Some(part) = folders::orphaned(dir) else { return Ok(()) };
+    let part = match folders::contents(dir)? {
+        Contents::Empty | Contents::Node => return Ok(()),
+        Contents::Unfinished => return Err(StartError::Unfinished { dir: dir.to_owned() }),
+        Contents::Orphaned(part) => part,
+    };
     let cause = format!("it is missing, while {part} shows that the directory was used");
     Err(StartError::CorruptIdentity { file: dir.join(FILE), cause })
 }
@@ -620,8 +661,9 @@ fn fnv1a(domain: &[u8], bytes: &[u8]) -> u128 {
 
 /// An exclusive lock of a directory. The system releases it when the process ends.
 #[derive(Debug)]
-struct DirLock {
+pub(super) struct DirLock {
     _file: FileLock,
+    path: PathBuf,
     inode: Inode,
 }
 
@@ -638,13 +680,22 @@ fn is_shadowed(dir: &Path, locked: Option<Inode>) -> bool {
 }
 
 impl DirLock {
-    fn acquire(dir: &Path) -> Result<Self, StartError> {
+    pub(super) fn acquire(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK_FILE);
         let failed = |error: io::Error| StartError::io("lock", &path, &error);
         let locked = FileLock::for_process(&path, 0o666).map_err(failed)?;
         let file = locked.map_err(|pid| StartError::DataDirLocked { dir: dir.to_owned(), pid })?;
+        // A restore that has failed may have removed the file since it was opened. A third process could then lock a new one.
+        if !file.has_name(&path).map_err(failed)? {
+            return Err(StartError::DataDirLocked { dir: dir.to_owned(), pid: None });
+        }
         let metadata = file.metadata().map_err(failed)?;
-        Ok(Self { _file: file, inode: (metadata.device, metadata.inode) })
+        Ok(Self { _file: file, path, inode: (metadata.device, metadata.inode) })
+    }
+
+    /// Removes the locked file from its directory. Nothing may be written there after this.
+    pub(super) fn remove_file(&self) -> io::Result<()> {
+        remove_file(&self.path)
     }
 }
 

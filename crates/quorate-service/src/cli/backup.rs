@@ -50,7 +50,7 @@ pub struct RestoreArgs {
     /// The backup, or a snapshot from a data directory; - is standard input
     #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     from: PathBuf,
-    /// Data directory of the first node of the new cluster; must be empty, or not exist
+    /// Data directory of the first node of the new cluster; must hold no data
     #[arg(long, value_name = "DIR", value_parser = path())]
     data: PathBuf,
     /// Id of that node

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_host::User;
 use quorate_log::LogError;
 use thiserror::Error;
 
@@ -131,6 +132,34 @@ pub enum StartError {
         expected: NodeId,
         /// The id in the directory.
         found: NodeId,
+    },
+    /// The directory belongs to another user, whose node could not open the files of this process. Its data is unchanged.
+    #[error(
+        "{} belongs to user {owner}, and this process runs as user {user}; run it as the owner (sudo -u {}), or, if the node is to run as {user}, change the owner of the directory and its files (chown -R {user})",
+        dir.display(),
+        owner.for_sudo()
+    )]
+    OtherUser {
+        /// The data directory.
+        dir: PathBuf,
+        /// The owner of the data, or of the directory if it holds none.
+        owner: User,
+        /// The user of this process.
+        user: User,
+    },
+    /// A new cluster was to be created in a directory that holds data. Nothing was changed.
+    #[error("{} already holds the data of a node (it has `{found}`); give another directory, or move that data away", dir.display())]
+    HoldsData {
+        /// The data directory.
+        dir: PathBuf,
+        /// The name of a file or folder with data.
+        found: &'static str,
+    },
+    /// A restore into the directory, or the creation of a cluster there, was interrupted.
+    #[error("{} is incomplete, because the restore or migration that fills it was interrupted; repeat that command, or empty the directory", dir.display())]
+    Unfinished {
+        /// The data directory.
+        dir: PathBuf,
     },
     /// The directory must no longer be used.
     #[error("{} says that this directory must no longer be used: {reason}", file.display())]

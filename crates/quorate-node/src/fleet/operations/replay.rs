@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_host::fs;
+use quorate_host::{fs, read_only};
 use quorate_log::shared::StoredGroup;
 
 use crate::fleet::model::catalog::CatalogMachine;
@@ -22,11 +22,12 @@ use crate::state::replicated::ReplicatedState;
 use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::folders::GROUPS;
 use crate::storage::groups_folder::GroupStorage;
+use crate::storage::ownership;
 use crate::storage::state_folders::STATE;
 
 /// As [`replay`](crate::divergence::replay), for a node of a fleet. Returns the result for the catalog, and then one for each replica. Blocks.
 ///
-/// Holds one state at a time. Opens the shared log as a start does: that is counted in the directory, and salvages a damaged log.
+/// Holds one state at a time. Only reads: a damaged shared log is salvaged in memory.
 ///
 /// # Errors
 ///
@@ -35,7 +36,14 @@ pub fn replay<S: StateMachine>(
     dir: impl AsRef<Path>,
     new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
 ) -> Result<Vec<Replay>, ReplayError> {
-    let dir = dir.as_ref();
+    read_only::run(|| replay_all(dir.as_ref(), new_state))
+}
+
+fn replay_all<S: StateMachine>(
+    dir: &Path,
+    new_state: impl Fn(GroupId) -> S + Send + Sync + 'static,
+) -> Result<Vec<Replay>, ReplayError> {
+    ownership::check(dir)?;
     if fs::exists(dir.join(GROUPS).join(STATE)) {
         return Err(ReplayError::GroupsOnDisk);
     }

@@ -27,7 +27,7 @@ use crate::storage::audit_files::CHECKSUMS;
 use crate::storage::backup_location::BackupLocation;
 use crate::storage::log::at_once;
 use crate::storage::state_folders::{STATE, StateFolders, has_state_on_disk};
-use crate::storage::{backup_file, log_only};
+use crate::storage::{backup_file, log_only, ownership};
 
 /// The folder of the scratch stores, in the data directory.
 const SCRATCH: &str = "replay.tmp";
@@ -35,7 +35,8 @@ const SCRATCH: &str = "replay.tmp";
 /// As [`replay`](crate::divergence::replay), for a node that is [started on disk](crate::Builder::start_on_disk) with the same `open`.
 ///
 /// Begins with an empty state, which needs the whole log, or with a `backup` of the cluster that the log continues. The result is compared
-/// with the stored state. Needs space for a second state in the folder `replay.tmp` of `dir`, which it removes at the end.
+/// with the stored state. Needs space for a second state in the folder `replay.tmp` of `dir`, which it removes at the end. So only
+/// the owner of the data may call this, and the disk must be writable.
 ///
 /// # Errors
 ///
@@ -46,6 +47,7 @@ pub fn replay_on_disk<S: DiskStateMachine>(
     open: impl Fn(&Path) -> Result<S, Failed> + Send + Sync + 'static,
 ) -> Result<Replay, ReplayError> {
     let (dir, open) = (dir.as_ref(), Arc::new(open));
+    ownership::check(dir)?;
     log_only::refuse(dir)?;
     check_commands::<Disk<S>>(dir, false)?;
     let mut stopped = Stopped::open(dir)?;
