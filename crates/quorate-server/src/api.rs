@@ -48,6 +48,9 @@ pub const RANGE_LIMIT_MAX: usize = 1000;
 /// Maximum size of one page of a range, in bytes of keys and values.
 pub const RANGE_BYTES_MAX: usize = 1024 * 1024;
 
+/// Media type of the response of `/v1/range-stream`: lines of JSON.
+pub(crate) const RANGE_STREAM_TYPE: &str = "application/x-ndjson";
+
 /// Maximum number of writes or reads in one batch.
 pub const BATCH_MAX: usize = 512;
 
@@ -101,6 +104,21 @@ pub struct RangePage {
     pub next: Option<String>,
     /// Revision of the state that was read.
     pub revision: u64,
+}
+
+/// The first or the last line of a streamed range. Each line between them is a [`KeyInfo`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "range", rename_all = "snake_case")]
+pub(crate) enum RangeMark {
+    Begin {
+        revision: u64,
+    },
+    End {
+        keys: u64,
+        /// The first key that the limit has left out.
+        next: Option<String>,
+    },
+    Error(ErrorBody),
 }
 
 /// Compare-and-set request.

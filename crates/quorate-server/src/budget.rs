@@ -13,6 +13,8 @@ pub(crate) enum Buffer {
     History,
     /// Events that watches have not sent yet.
     Events,
+    /// Old data that the views of streamed ranges keep alive.
+    Views,
     /// Values that are being read from the disk.
     DiskReads,
     /// Blocks of the files of a state.
@@ -30,14 +32,14 @@ impl Buffer {
     }
 
     /// As [`MemoryShare::items`].
-    #[cfg(feature = "disk")]
+    #[cfg(any(feature = "disk", feature = "http"))]
     pub(crate) fn items(self, items_max: usize, item_bytes: usize) -> usize {
         self.share().items(items_max, item_bytes)
     }
 
     fn share(self) -> MemoryShare {
         MemoryShare::one_in(match self {
-            Self::DiskKeys | Self::DiskReads => 16,
+            Self::DiskKeys | Self::DiskReads | Self::Views => 16,
             Self::DiskCache | Self::DiskChanges | Self::History | Self::Events => 32,
         })
     }

@@ -6,12 +6,14 @@ mod dataset;
 mod demo;
 mod descendants;
 mod dump;
+mod dump_format;
 mod kv;
 mod leases;
 mod load;
 mod lock;
 mod migrate;
 mod process_group;
+mod range;
 mod signals;
 #[cfg(feature = "testing")]
 pub mod simulated;
@@ -53,7 +55,7 @@ enum ServerCommand {
     /// Delete a key, or all keys with a prefix
     Delete(kv::DeleteArgs),
     /// Print keys and values in key order
-    Range(kv::RangeArgs),
+    Range(range::RangeArgs),
     /// Set a key only if its current value is as expected (compare-and-set)
     Cas(kv::CasArgs),
     /// Write several keys at once, if several comparisons hold
@@ -90,7 +92,12 @@ impl ServerCommand {
             Self::Service(command) => command.reach(),
             Self::Dump(args) if args.from.is_some() => Reach::Offline,
             Self::Migrate(_) | Self::Demo(_) | Self::LockGuard => Reach::Offline,
-            Self::Watch(_) | Self::Lock(_) | Self::Dump(_) | Self::Load(_) | Self::Bench(_) => Reach::Long,
+            Self::Range(_)
+            | Self::Watch(_)
+            | Self::Lock(_)
+            | Self::Dump(_)
+            | Self::Load(_)
+            | Self::Bench(_) => Reach::Long,
             _ => Reach::Short,
         }
     }
@@ -128,7 +135,7 @@ async fn carry_out(global: &ServerGlobal, command: ServerCommand) -> Result<(), 
         ServerCommand::Put(args) => kv::put(global, args).await,
         ServerCommand::Get(args) => kv::get(global, args).await,
         ServerCommand::Delete(args) => kv::delete(global, args).await,
-        ServerCommand::Range(args) => kv::range(global, args).await,
+        ServerCommand::Range(args) => range::range(global, args).await,
         ServerCommand::Cas(args) => kv::cas(global, args).await,
         ServerCommand::Transaction(args) => kv::transaction(global, args).await,
         ServerCommand::Lease(command) => leases::run(global, command).await,

@@ -5,6 +5,7 @@ pub(crate) mod gather;
 mod kept_lease;
 mod leases;
 mod lock;
+mod range;
 mod shared;
 mod watch;
 
@@ -22,7 +23,9 @@ use self::gather::{BatchOperation, Lanes, Way};
 pub use self::kept_lease::KeptLease;
 pub(crate) use self::kept_lease::Moment;
 pub use self::lock::Lock;
+pub use self::range::RangeStream;
 pub use self::watch::WatchStream;
+use crate::access::TokenId;
 use crate::api::{
     CasRequest, Deleted, ErrorBody, EventId, KeyInfoPage, Outcome, Pair, REVISION_HEADER, RangePage, Written,
 };
@@ -54,16 +57,16 @@ pub enum Consistency {
     Stale,
 }
 
-/// Range of keys to read, one page at a time.
+/// Range of keys to read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RangeQuery {
     /// Only keys with this prefix; empty for all keys.
     pub prefix: String,
     /// First key, inclusive.
     pub start: Option<String>,
-    /// End key, exclusive.
+    /// End key, exclusive. An empty one is no bound.
     pub end: Option<String>,
-    /// Maximum number of pairs, up to [`RANGE_LIMIT_MAX`](crate::api::RANGE_LIMIT_MAX).
+    /// Maximum number of pairs; in a page, up to [`RANGE_LIMIT_MAX`](crate::api::RANGE_LIMIT_MAX).
     pub limit: Option<usize>,
 }
 
@@ -159,7 +162,7 @@ impl Client {
         }
     }
 
-    /// Returns one page of a range of keys.
+    /// Returns one page of a range of keys. Each page has a revision of its own; [`range_stream`](Self::range_stream) reads one state.
     ///
     /// # Errors
     ///
@@ -189,20 +192,10 @@ impl Client {
     pub(crate) async fn page<T: DeserializeOwned>(
         &self,
         range: &RangeQuery,
-        token: Option<crate::access::TokenId>,
+        token: Option<TokenId>,
         consistency: Consistency,
     ) -> Result<T, ClientError> {
-        let (limit, token) =
-            (range.limit.map(|limit| limit.to_string()), token.map(|token| token.to_string()));
-        let mut query = vec![("prefix", range.prefix.as_str())];
-        query.extend(range.start.as_deref().map(|start| ("start", start)));
-        query.extend(range.end.as_deref().map(|end| ("end", end)));
-        query.extend(limit.as_deref().map(|limit| ("limit", limit)));
-        query.extend(token.as_deref().map(|token| ("token", token)));
-        query.extend(consistency.param());
-        let form = form_urlencoded::Serializer::new(String::new()).extend_pairs(&query).finish();
-        // In a body, because three long keys do not fit into a URL.
-        let body = Some((form.into(), "application/x-www-form-urlencoded"));
+        let body = Some(range.form(token, consistency));
         self.json(&Call::new(Method::POST, "/v1/range", CallKind::Read).with_body(body), None).await
     }
 
@@ -298,6 +291,18 @@ impl Client {
 }
 
 impl RangeQuery {
+    /// The parameters as the body of a request, and its type. Three long keys do not fit into a URL.
+    fn form(&self, token: Option<TokenId>, consistency: Consistency) -> (Bytes, &'static str) {
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        form.append_pair("prefix", &self.prefix);
+        form.extend_pairs(self.start.as_ref().map(|start| ("start", start)));
+        form.extend_pairs(self.end.as_ref().map(|end| ("end", end)));
+        form.extend_pairs(self.limit.map(|limit| ("limit", limit.to_string())));
+        form.extend_pairs(token.map(|token| ("token", token.to_string())));
+        form.extend_pairs(consistency.param());
+        (form.finish().into(), "application/x-www-form-urlencoded")
+    }
+
     /// The range of one key.
     pub(crate) fn only(key: &str) -> Self {
         Self { prefix: key.to_owned(), end: Some(format!("{key}\u{1}")), ..Self::default() }

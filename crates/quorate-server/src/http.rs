@@ -11,7 +11,9 @@ mod error;
 mod events;
 mod kv;
 mod leases;
+mod places;
 mod query;
+mod range;
 mod routes;
 #[cfg(feature = "testing")]
 #[doc(hidden)]

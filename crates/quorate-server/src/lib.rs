@@ -56,7 +56,10 @@ pub mod node;
 #[cfg(feature = "http")]
 pub mod old_store;
 #[cfg(feature = "http")]
+mod patience;
+#[cfg(feature = "http")]
 mod requests;
+mod retention;
 mod rules;
 #[cfg(feature = "testing")]
 #[doc(hidden)]

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 pub use crate::leases::{EXPIRING_BYTES_MAX, EXPIRING_MAX, LEASE_BYTES_MAX, LEASE_KEYS_MAX};
 use crate::leases::{Leases, UsageGauge};
+use crate::retention::Retention;
 use crate::rules::{self, Data};
 pub use crate::rules::{PREFIX_BYTES_MAX, PREFIX_KEYS_MAX};
 use crate::snapshot;
@@ -55,6 +56,7 @@ pub struct KeyValue {
     /// The access tokens, for all who have to check them.
     tokens: Arc<watch::Sender<Tokens>>,
     pub(crate) lease_usage: UsageGauge,
+    retention: Retention,
 }
 
 /// A stored value.
@@ -428,6 +430,30 @@ impl KeyValue {
         self.tokens.subscribe()
     }
 
+    /// A copy that later commands do not change. Cheap to create, because it shares all tree nodes with this state.
+    #[cfg(feature = "http")]
+    pub(crate) fn view(&self) -> (Self, crate::retention::ViewRetention) {
+        let view = Self {
+            map: self.map.clone(),
+            map_bytes: self.map_bytes,
+            revision: self.revision,
+            leases: self.leases.clone(),
+            now: self.now,
+            changes: Vec::new(),
+            feed: self.feed.clone(),
+            tokens: Arc::new(watch::Sender::new(self.tokens().clone())),
+            lease_usage: self.lease_usage.clone(),
+            retention: self.retention.clone(),
+        };
+        (view, self.retention.note_view(self.revision))
+    }
+
+    fn removed(&mut self, key: &str, value: &Value) {
+        let bytes = pair_bytes(key, &value.bytes);
+        self.map_bytes -= bytes;
+        self.retention.note_removal(value.revision, bytes);
+    }
+
     fn changed(&mut self, change: Change) {
         self.revision = change.revision;
         self.changes.push(change);
@@ -497,14 +523,16 @@ impl Data for KeyValue {
         let key: Arc<str> = key.into();
         let previous = self.map.insert(key.clone(), Value { bytes: value.clone(), revision: index });
         self.map_bytes += pair_bytes(&key, &value);
-        self.map_bytes -= previous.as_ref().map_or(0, |previous| pair_bytes(&key, &previous.bytes));
+        if let Some(previous) = &previous {
+            self.removed(&key, previous);
+        }
         self.changed(Change { key, value: Some(value), revision: index });
         Ok(previous.map(|value| value.revision))
     }
 
     fn delete(&mut self, index: u64, key: &str) -> Result<Option<u64>, Infallible> {
         let Some((key, value)) = self.map.remove_with_key(key) else { return Ok(None) };
-        self.map_bytes -= pair_bytes(&key, &value.bytes);
+        self.removed(&key, &value);
         self.changed(Change { key, value: None, revision: index });
         Ok(Some(value.revision))
     }
@@ -745,6 +773,8 @@ impl Snapshot for KeyValue {
         self.tokens.send_replace(tokens);
         self.feed.restart(revision);
         self.lease_usage.set(&leases);
+        // Views keep all of the old map, whatever its revisions.
+        self.retention.note_removal(0, self.map_bytes);
         let (feed, tokens, lease_usage) = (self.feed.clone(), self.tokens.clone(), self.lease_usage.clone());
         Ok(Self {
             map_bytes: map_bytes(&map),
@@ -756,6 +786,7 @@ impl Snapshot for KeyValue {
             feed,
             tokens,
             lease_usage,
+            retention: self.retention.clone(),
         })
     }
 }

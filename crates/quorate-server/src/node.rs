@@ -34,10 +34,11 @@ use crate::access::Tokens;
 #[cfg(feature = "disk")]
 use crate::budget::Buffer;
 #[cfg(feature = "disk")]
-use crate::disk::KeyValueOnDisk;
+use crate::disk::{KeyValueOnDisk, Moment};
 use crate::http::PROFILE;
 use crate::leases::UsageGauge;
 use crate::machine::{Command, KeyValue, Readable, Response};
+use crate::retention::ViewRetention;
 
 /// Maximum number of concurrent reads of a state on disk. Further ones wait, so that they leave threads for the log and for commands.
 #[cfg(feature = "disk")]
@@ -60,6 +61,19 @@ enum Typed {
     /// With places for concurrent reads.
     #[cfg(feature = "disk")]
     Disk(Node<Disk<KeyValueOnDisk>>, Arc<Semaphore>),
+}
+
+/// The state of one moment, for several reads. Commands neither change it nor wait for it.
+#[derive(Clone)]
+pub(crate) enum KeyValueView {
+    Memory(Arc<KeyValue>, ViewRetention),
+    #[cfg(feature = "disk")]
+    Disk {
+        moment: Arc<Moment>,
+        /// Keeps the files, also if a snapshot replaces the state.
+        state: Disk<KeyValueOnDisk>,
+        reads: Arc<Semaphore>,
+    },
 }
 
 /// Calls the same method of either node.
@@ -270,13 +284,7 @@ impl KeyValueNode {
         is_stale: bool,
         read: impl FnOnce(&dyn Readable) -> T + Send + 'static,
     ) -> Result<T, QueryError> {
-        // A node without a cluster has no data yet. Say so, rather than that a key does not exist.
-        if is_stale && self.cluster_id().is_none() {
-            return Err(ReadError::Uninitialized.into());
-        }
-        if is_stale && !self.is_serving() {
-            return Err(ReadError::Diverged.into());
-        }
+        self.check_stale(is_stale)?;
         match &self.typed {
             Typed::Memory(node) if is_stale => Ok(node.read_stale(|state| read(state))),
             Typed::Memory(node) => Ok(node.read(|state| read(state)).await?),
@@ -287,13 +295,53 @@ impl KeyValueNode {
                 }
                 // This state isolates each read itself.
                 let state = node.live_state();
-                let place = reads.clone().acquire_owned().await;
-                // The place stays with the values, also if the caller gives up.
-                let (result, _place) =
-                    TokioRuntime::spawn_blocking(move || (state.read(read), place)).await?;
-                Ok(result?)
+                read_disk(reads, move || state.read(read)).await
             }
         }
+    }
+
+    /// Takes a view of the state that [`query`](Self::query) would read.
+    pub(crate) async fn view(&self, is_stale: bool) -> Result<KeyValueView, QueryError> {
+        self.check_stale(is_stale)?;
+        match &self.typed {
+            Typed::Memory(node) => {
+                let (state, retention) = if is_stale {
+                    node.read_stale(KeyValue::view)
+                } else {
+                    node.read(KeyValue::view).await?
+                };
+                Ok(KeyValueView::Memory(Arc::new(state), retention))
+            }
+            #[cfg(feature = "disk")]
+            Typed::Disk(node, reads) => {
+                if !is_stale {
+                    node.catch_up().await?;
+                }
+                let state = node.live_state();
+                Ok(KeyValueView::Disk { moment: Arc::new(state.moment()), state, reads: reads.clone() })
+            }
+        }
+    }
+
+    /// The memory that each view may keep alive, in bytes. `None` if only [`KeyValueView::retained_bytes`] tells.
+    pub(crate) fn view_bytes(&self) -> Option<usize> {
+        match &self.typed {
+            Typed::Memory(_) => None,
+            #[cfg(feature = "disk")]
+            Typed::Disk(..) => Some(KeyValueOnDisk::moment_bytes()),
+        }
+    }
+
+    /// Makes the checks for a stale read that a linearizable one makes by itself.
+    fn check_stale(&self, is_stale: bool) -> Result<(), ReadError> {
+        // A node without a cluster has no data yet. Say so, rather than that a key does not exist.
+        if is_stale && self.cluster_id().is_none() {
+            return Err(ReadError::Uninitialized);
+        }
+        if is_stale && !self.is_serving() {
+            return Err(ReadError::Diverged);
+        }
+        Ok(())
     }
 
     /// The number of keys, and the revision of the newest change, as this node knows them. Does not wait for the disk.
@@ -313,6 +361,44 @@ impl KeyValueNode {
             Typed::Disk(node, _) => node.live_state().watch_tokens(),
         }
     }
+}
+
+impl KeyValueView {
+    /// As [`KeyValueNode::query`].
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Readable) -> T + Send + 'static,
+    ) -> Result<T, QueryError> {
+        match self {
+            Self::Memory(state, _) => Ok(read(&**state)),
+            #[cfg(feature = "disk")]
+            Self::Disk { moment, state, reads } => {
+                let (moment, state) = (moment.clone(), state.clone());
+                read_disk(reads, move || state.read_at(&moment, read)).await
+            }
+        }
+    }
+
+    /// As [`ViewRetention::bytes`]. A state on disk keeps its old values in files.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        match self {
+            Self::Memory(_, retention) => retention.bytes(),
+            #[cfg(feature = "disk")]
+            Self::Disk { .. } => 0,
+        }
+    }
+}
+
+/// Calls `read` on a thread that may block, once one of the places in `reads` is free.
+#[cfg(feature = "disk")]
+async fn read_disk<T: Send + 'static>(
+    reads: &Arc<Semaphore>,
+    read: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, QueryError> {
+    let place = reads.clone().acquire_owned().await;
+    // The place stays with the values, also if the caller gives up.
+    let (result, _place) = TokioRuntime::spawn_blocking(move || (read(), place)).await?;
+    Ok(result?)
 }
 
 /// Lets the leases and the expiring keys of a command count for the share of its token, and last for their whole time to live.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::api::{Blob, Expected, Pair, at_most};
+use crate::api::{Blob, BlobError, Expected, Pair, at_most};
 use crate::machine::{Expect, Expiry, OPERATIONS_MAX};
 
 /// Maximum time to live of a key or a lease, in milliseconds: ten years.
@@ -187,6 +187,19 @@ pub struct KeyInfoPage {
 }
 
 impl TransactionRequest {
+    /// The first key whose value, expected or written, cannot be decoded.
+    pub(crate) fn invalid_value(&self) -> Option<(&str, BlobError)> {
+        let expected = self.expect.iter().filter_map(|compared| match &compared.expect {
+            Expected::Value(value) => Some((&compared.key, value)),
+            Expected::Absent | Expected::Revision(_) => None,
+        });
+        let written = self.writes.iter().filter_map(|write| match write {
+            RequestStep::Put { key, value, .. } => Some((key, value)),
+            RequestStep::Delete { .. } => None,
+        });
+        expected.chain(written).find_map(|(key, value)| Some((&**key, value.clone().into_bytes().err()?)))
+    }
+
     /// Adds a condition on a key, as it is before the writes.
     pub fn expect(mut self, key: &str, expect: &Expect) -> Self {
         self.expect.push(Compared { key: key.to_owned(), expect: expect.into() });

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod backup;
 mod balance;
+pub(crate) mod dump_output;
 pub(crate) mod exit;
 pub(crate) mod files;
 mod first_token;

@@ -211,7 +211,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             let text = text.replace('§', &token);
-            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let utf16: Vec<u8> =
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
             let [first, second] = [text.as_bytes(), &utf16].map(|bytes| {
                 std::fs::write(&file, bytes).unwrap();
                 Secret::read(file.path()).map(|secret| secret.0).map_err(|error| error.to_string())

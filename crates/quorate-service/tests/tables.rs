@@ -128,10 +128,8 @@ async fn an_operator_counts_reads_and_dumps_the_rows() {
     assert_eq!(shop.lines(&at, "rows products --key [2,1]").await, std::slice::from_ref(&second));
     assert_eq!(shop.lines(&at, r#"rows by_name --key "2/1""#).await, std::slice::from_ref(&second));
     assert_eq!(shop.lines(&at, "rows products --prefix [2]").await[1], second);
-    assert_eq!(
-        shop.lines(&at, "rows products --prefix [1] --limit 5100").await[5099]["key"],
-        json!([1, 5099])
-    );
+    let parts = shop.run(&at, "rows products --prefix [1] --limit 5100", 0).await;
+    assert_eq!((&parsed(&parts)[5099]["key"], parts.lines().count()), (&json!([1, 5099]), 5100));
     assert!(shop.lines(&at, "rows products --prefix [3]").await[0]["cbor"].is_string());
     let first = shop.run(&at, "rows products", 0).await;
     assert!(parsed(&first).len() == 100 && first.contains("raise --limit"), "{first}");
@@ -154,7 +152,10 @@ async fn an_operator_counts_reads_and_dumps_the_rows() {
     let [live, saved] =
         ["live", "saved"].map(|name| std::fs::read_to_string(folder.path().join(name)).unwrap());
     assert_eq!(live, saved);
-    assert_eq!((parsed(&live).len(), &parsed(&live)[5101]), (5103, &second));
+    let lines = parsed(&live);
+    let [begin, rows @ .., end] = &lines[..] else { panic!("{live}") };
+    assert_eq!([begin, end], [&json!({"dump": "begin", "format": 1}), &json!({"dump": "end", "rows": 5103})]);
+    assert_eq!((rows.len(), &rows[5101]), (5103, &second));
 
     let admin = client(&at).with_token(&client(&at).create_token(TokenRole::Admin, "").await.unwrap());
     let writer = format!("Bearer {}", admin.create_token(TokenRole::Write, "").await.unwrap().reveal());
@@ -198,7 +199,8 @@ async fn any_node_of_a_fleet_shows_the_rows_of_each_group() {
     for (options, groups) in [("", vec![1, 1, 1, 2, 2, 2]), (" --group 2", vec![2; 3])] {
         shop.run(&a, &format!("dump --to {dir}/dump{options}"), 0).await;
         let rows = parsed(&std::fs::read_to_string(folder.path().join("dump")).unwrap());
-        assert_eq!(Vec::from_iter(rows.iter().map(|row| row["group"].as_u64().unwrap())), groups);
+        assert_eq!(Vec::from_iter(rows.iter().filter_map(|row| row["group"].as_u64())), groups);
+        assert_eq!(rows.last(), Some(&json!({"dump": "end", "rows": groups.len()})));
     }
     assert!(shop.run(&a, &format!("dump --to {dir}/dump --group 9"), 1).await.contains("has no group 9"));
     two.terminate().await;

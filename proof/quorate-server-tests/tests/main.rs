@@ -10,5 +10,6 @@ mod leases;
 mod locks;
 mod operators;
 mod planned_stops;
+mod ranges;
 mod simulated;
 mod verify_groups;

@@ -4,17 +4,13 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_node::input;
-use quorate_node::secret::shown_file;
 use quorate_service::Failure;
-use quorate_service::extension::cli::Exit;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use quorate_service::extension::cli::{InputError, InputFile};
 
-use crate::api::Blob;
+use crate::cli::dump::unusable;
+use crate::cli::dump_format::{DumpError, DumpPairs, parse_pair};
 use crate::cli::table::CsvRows;
 use crate::machine::{VALUE_BYTES_MAX, check_key};
-use crate::secret::without_value;
 
 /// Built-in records: airports, with their code as the key.
 const AIRPORTS: &str = include_str!("../../data/airports.csv");
@@ -28,27 +24,54 @@ pub(crate) struct Dataset {
     pairs: Vec<(String, Bytes)>,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum DatasetError {
+    #[error(transparent)]
+    Dump(#[from] DumpError),
+    #[error("the record in line {line} has {bytes} bytes, the limit is {VALUE_BYTES_MAX}")]
+    TooLarge { line: usize, bytes: usize },
+    #[error("there is nothing to load: the file has no records")]
+    Empty,
+}
+
 impl Dataset {
     /// Loads the records of a file; without a file, the built-in ones.
     pub(crate) fn load(file: Option<&Path>) -> Result<Self, Failure> {
-        let text = file.map_or(Ok(AIRPORTS.to_owned()), |file| input::read(file, FILE_BYTES_MAX));
-        text.map_err(|error| error.to_string()).and_then(|text| Self::parse(&text)).map_err(|cause| {
-            let file = shown_file(file.unwrap_or(Path::new("the airports"))).display();
-            Failure::new(Exit::Usage, "load", format!("cannot load {file}: {cause}"))
-        })
+        let Some(file) = file else { return Self::parse(AIRPORTS).map_err(Failure::other) };
+        let unreadable = |failed: InputError| unusable(&failed.name, failed.error);
+        let input = InputFile::open(file).map_err(unreadable)?;
+        let name = input.name().to_owned();
+        let text = input.into_text(FILE_BYTES_MAX).map_err(unreadable)?;
+        Self::parse(&text).map_err(|error| unusable(&name, error))
+    }
+
+    fn parse(text: &str) -> Result<Self, DatasetError> {
+        let is_dump = DumpPairs::new(text.as_bytes()).begins_as_dump();
+        let pairs = if is_dump { Self::pairs_of_dump(text)? } else { Self::records(text)? };
+        if pairs.is_empty() {
+            return Err(DatasetError::Empty);
+        }
+        Ok(Self { pairs })
+    }
+
+    fn pairs_of_dump(text: &str) -> Result<Vec<(String, Bytes)>, DumpError> {
+        let pairs = DumpPairs::new(text.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+        let mut keys = HashSet::new();
+        match pairs.iter().find(|(key, _)| !keys.insert(key)) {
+            Some((key, _)) => Err(DumpError::Duplicate(key.clone())),
+            None => Ok(pairs),
+        }
     }
 
     /// A record is a pair as `quorate dump` prints it, or a row of a table: the first cell is the key, the rest is the value.
     /// If a record is neither, or its key is a duplicate, the whole record is the value and the number of its line is the key.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn records(text: &str) -> Result<Vec<(String, Bytes)>, DatasetError> {
         let mut pairs = Vec::new();
         let mut keys = HashSet::new();
         for row in CsvRows::of(text) {
             let (number, length) = (row.line, row.text.len());
             if length > VALUE_BYTES_MAX {
-                return Err(format!(
-                    "the record in line {number} has {length} bytes, the limit is {VALUE_BYTES_MAX}"
-                ));
+                return Err(DatasetError::TooLarge { line: number, bytes: length });
             }
             let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
             let cells = || row.split().map(|(key, value)| (key.into_owned(), bytes(value)));
@@ -58,10 +81,7 @@ impl Dataset {
             keys.insert(key.clone());
             pairs.push((key, value));
         }
-        if pairs.is_empty() {
-            return Err("there is nothing to load: the file has no lines".to_owned());
-        }
-        Ok(Self { pairs })
+        Ok(pairs)
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -75,38 +95,6 @@ impl Dataset {
         let (key, value) = self.pairs.get(at).cloned().unwrap_or_default();
         if round == 0 { (key, value) } else { (format!("round/{round}/{key}"), value) }
     }
-}
-
-/// A line of a dump. A pair of `quorate range --json` has a revision too, which is ignored.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
-struct DumpLine {
-    key: String,
-    value: Blob,
-    #[serde(default, rename = "revision")]
-    _revision: IgnoredAny,
-    lease: Option<IgnoredAny>,
-    remaining_ms: Option<IgnoredAny>,
-}
-
-/// Parses a key and a value as `quorate dump` prints them.
-pub(crate) fn parse_pair(line: &str) -> Result<(String, Bytes), String> {
-    let DumpLine { key, value, lease, remaining_ms, .. } =
-        serde_json::from_str(line).map_err(|error| without_value(&error.to_string()))?;
-    check_key(&key).map_err(|error| error.to_string())?;
-    if lease.or(remaining_ms).is_some() {
-        return Err(format!(
-            "the key {key:?} expires, and would become permanent; `quorate dump` leaves out such keys. To keep it, remove \"lease\" and \"remaining_ms\""
-        ));
-    }
-    let value = value.into_bytes().map_err(|error| error.to_string())?;
-    if value.len() > VALUE_BYTES_MAX {
-        return Err(format!(
-            "the value of {key:?} has {} bytes, the limit is {VALUE_BYTES_MAX}",
-            value.len()
-        ));
-    }
-    Ok((key, value))
 }
 
 #[cfg(test)]
@@ -131,6 +119,14 @@ mod tests {
         ];
         assert_eq!(pairs, expected.map(|(key, value)| (key.to_owned(), Bytes::from(value))));
         assert_eq!(set.pair(7).0, "round/1/BBB");
+    }
+
+    #[test]
+    fn the_marks_of_a_dump_are_checked_and_are_no_records() {
+        let cut = r#"{"dump":"begin","format":1} {"key":"a","value":{"text":"1"}}"#;
+        assert!(matches!(Dataset::parse(cut), Err(DatasetError::Dump(DumpError::NoEnd { .. }))));
+        let whole = Dataset::parse(&format!(r#"{cut} {{"dump":"end","keys":1}}"#)).unwrap();
+        assert_eq!(whole.pairs, [("a".to_owned(), Bytes::from("1"))]);
     }
 
     #[test]

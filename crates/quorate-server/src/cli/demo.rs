@@ -46,8 +46,8 @@ const KEPT_OUTAGE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Records to load: a table whose first column has the keys, or a dump [default: 7,884 airports]
-    #[arg(long, value_name = "FILE")]
+    /// Records to load: a table whose first column has the keys, or a dump; - is standard input [default: 7,884 airports]
+    #[arg(long, value_name = "FILE", value_parser = quorate_service::extension::cli::path_or_stream())]
     load: Option<PathBuf>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]

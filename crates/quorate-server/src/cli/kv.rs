@@ -1,20 +1,16 @@
-//! Key-value commands: `put`, `get`, `delete`, `range`, `cas`, `transaction`, `watch`.
+//! Key-value commands: `put`, `get`, `delete`, `cas`, `transaction`, `watch`.
 
-use std::fs::File;
-use std::io::{self, IsTerminal as _, Read};
+use std::io::{self, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_node::input::Lines;
-use quorate_node::secret::shown_file;
 use quorate_service::Failure;
-use quorate_service::extension::cli::Exit;
+use quorate_service::extension::cli::{Exit, InputError, InputFile, path_or_stream};
 use quorate_service::secret::without_value;
 
-use crate::access::TokenId;
-use crate::api::{Blob, EventId, KeyInfoPage, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
+use crate::api::{Blob, EventId, Pair, PrefixDeleted, TransactionRequest, WatchEvent};
 use crate::cli::leases::ExpiryArgs;
 use crate::cli::{ServerGlobal, output};
 use crate::client::{Consistency, RangeQuery};
@@ -59,32 +55,8 @@ pub(crate) struct DeleteArgs {
 pub(crate) struct TransactionArgs {
     /// JSON: {"expect": [{"key": "a", "expect": "absent"}], "writes": [{"put": {"key": "a", "value": {"text": "1"}}},
     /// {"delete": {"key": "b"}}]}. - is standard input
+    #[arg(value_parser = path_or_stream())]
     file: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct RangeArgs {
-    /// Only keys with this prefix
-    #[arg(default_value = "")]
-    prefix: String,
-    /// First key, inclusive
-    #[arg(long, value_name = "KEY")]
-    start: Option<String>,
-    /// End key, exclusive
-    #[arg(long, value_name = "KEY")]
-    end: Option<String>,
-    /// Maximum number of pairs
-    #[arg(long, value_name = "PAIRS")]
-    limit: Option<usize>,
-    /// Only the keys that expire, and were written with the access token that has this id
-    #[arg(long, value_name = "ID")]
-    of_token: Option<TokenId>,
-    /// Print the revision of the first page on standard error, for `watch --after`
-    #[arg(long)]
-    show_revision: bool,
-    /// Read the local state of the contacted node, which may be outdated
-    #[arg(long)]
-    stale: bool,
 }
 
 #[derive(Debug, Args)]
@@ -195,31 +167,32 @@ pub(crate) async fn transaction(
     global: &ServerGlobal,
     TransactionArgs { file }: TransactionArgs,
 ) -> Result<(), Failure> {
-    let request = read_transaction(&file).map_err(|cause| {
-        Failure::new(
-            Exit::Usage,
-            "invalid",
-            format!("cannot read a transaction from {}: {cause}", shown_file(&file).display()),
-        )
-    })?;
-    transact(global, &request).await
+    transact(global, &read_transaction(&file)?).await
 }
 
-fn read_transaction(file: &Path) -> Result<TransactionRequest, String> {
-    let input: Box<dyn Read> = match file == Path::new("-") {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(file).map_err(|error| error.to_string())?),
-    };
-    let mut text = String::new();
-    for line in Lines::new(input, FILE_BYTES_MAX) {
-        text.extend([&line.map_err(|error| error.to_string())?, "\n"]);
-        if text.len() as u64 > FILE_BYTES_MAX {
-            return Err(format!("it has more than {FILE_BYTES_MAX} bytes"));
-        }
+fn read_transaction(file: &Path) -> Result<TransactionRequest, Failure> {
+    let unreadable = |failed: InputError| no_transaction(&failed.name, failed.error);
+    let input = InputFile::open(file).map_err(unreadable)?;
+    let name = input.name().to_owned();
+    let text = input.into_text(FILE_BYTES_MAX).map_err(unreadable)?;
+
+    let request: TransactionRequest = serde_json::from_str(&text).map_err(|error| {
+        // The file may be the wrong one, and hold a secret.
+        let cause = without_value(&error.to_string());
+        no_transaction(&name, format!("{cause}; see `quorate transaction --help`"))
+    })?;
+    if let Some((key, error)) = request.invalid_value() {
+        return Err(no_transaction(&name, format!("the value of the key {key:?}: {error}")));
     }
-    // The file may be the wrong one, and hold a secret.
-    serde_json::from_str(&text)
-        .map_err(|error| format!("{}; see `quorate transaction --help`", without_value(&error.to_string())))
+    Ok(request)
+}
+
+fn no_transaction(name: &Path, cause: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        Exit::Usage,
+        "invalid",
+        format!("cannot read a transaction from {}: {cause}", name.display()),
+    )
 }
 
 async fn transact(global: &ServerGlobal, request: &TransactionRequest) -> Result<(), Failure> {
@@ -229,26 +202,6 @@ async fn transact(global: &ServerGlobal, request: &TransactionRequest) -> Result
         Some(revision) => output::line(&format!("revision {revision}")),
         None => output::line("the comparisons hold, and no key has changed"),
     }
-}
-
-pub(crate) async fn range(global: &ServerGlobal, mut args: RangeArgs) -> Result<(), Failure> {
-    let client = global.client(TIMEOUT);
-    let mut left = args.limit.unwrap_or(usize::MAX);
-    let mut query = RangeQuery { prefix: args.prefix, start: args.start, end: args.end, limit: None };
-    while left > 0 {
-        query.limit = Some(left.min(crate::api::RANGE_LIMIT_MAX));
-        let page: KeyInfoPage = client.page(&query, args.of_token, consistency(args.stale)).await?;
-        if std::mem::take(&mut args.show_revision) {
-            output::note(&format!("revision {}", page.revision));
-        }
-        left = left.saturating_sub(page.entries.len());
-        for found in page.entries {
-            if global.json { output::json(&found) } else { print_pair(&[], found.pair) }?;
-        }
-        let Some(next) = page.next else { break };
-        query.start = Some(next);
-    }
-    Ok(())
 }
 
 pub(crate) async fn cas(global: &ServerGlobal, args: CasArgs) -> Result<(), Failure> {
@@ -289,7 +242,7 @@ pub(crate) async fn watch(global: &ServerGlobal, args: WatchArgs) -> Result<(), 
     }
 }
 
-fn print_pair(before: &[&[u8]], pair: Pair) -> Result<(), Failure> {
+pub(super) fn print_pair(before: &[&[u8]], pair: Pair) -> Result<(), Failure> {
     let value = pair.value.into_bytes().map_err(Failure::other)?;
     output::row(&[before, &[pair.key.as_bytes(), &value]].concat())
 }
@@ -314,7 +267,7 @@ pub(super) fn checked(key: &str) -> Result<(), Failure> {
     check_key(key).map_err(|error| Failure::new(Exit::Usage, "invalid_key", error))
 }
 
-fn consistency(stale: bool) -> Consistency {
+pub(super) fn consistency(stale: bool) -> Consistency {
     if stale { Consistency::Stale } else { Consistency::Linearizable }
 }
 

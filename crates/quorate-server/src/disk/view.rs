@@ -16,6 +16,7 @@ use crate::watch::Change;
 pub(super) const STEP_SLOW: Duration = Duration::from_micros(200);
 
 /// The data of one moment.
+#[derive(Clone)]
 pub(super) struct DiskView {
     pub(super) stored: Arc<StoredPairs>,
     pub(super) writing: Arc<RowChanges>,

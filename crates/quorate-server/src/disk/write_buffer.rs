@@ -26,7 +26,7 @@ use crate::watch::Change;
 /// Maximum size of the changes that wait for the files, in bytes. Further ones, and so commands, wait until there is space.
 ///
 /// This does not hold while the disk is full, or a node could neither start nor stop. The node limits the commands then.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(super) const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Size of the pairs that are read after a start to know their keys, in bytes.
 const READ_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;

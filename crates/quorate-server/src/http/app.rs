@@ -15,6 +15,8 @@ use quorate_service::extension::{Gauge, Hosted, TokenChange, TokenRequest, Token
 use super::authorize::WatchAuthorizer;
 use super::error::ApiError;
 use super::kv::unexpected;
+use super::places::StreamPlaces;
+use super::range;
 use super::routes::router;
 use super::watch::KeyWatches;
 use crate::access::{AccessError, TOKENS_MAX};
@@ -30,6 +32,7 @@ pub(super) struct KvAppInner {
     pub(super) node: Arc<KeyValueNode>,
     pub(super) authorizer: WatchAuthorizer,
     pub(super) watches: KeyWatches,
+    pub(super) range_streams: StreamPlaces,
 }
 
 impl Hosted for KeyValueNode {
@@ -44,11 +47,15 @@ impl Hosted for KeyValueNode {
         self.watch_limit("leases_and_expiring_keys", advice, move || (count.get().count, EXPIRING_MAX));
         self.watch_limit("expiring_key_bytes", advice, move || (bytes.get().bytes, EXPIRING_BYTES_MAX));
         watches.show_limits(self);
+        let range_streams = range::places(self);
+        let places = range_streams.clone();
+        self.watch_limit("range_streams", "spread long ranges over more members", move || places.usage());
         router(KvApp(Arc::new(KvAppInner {
             service: service.clone(),
             node: Arc::new(self.clone()),
             authorizer: WatchAuthorizer::new(self),
             watches,
+            range_streams,
         })))
     }
 

@@ -1,4 +1,4 @@
-//! Key-value API: put, get, delete, range, compare-and-set.
+//! Key-value API: put, get, delete, compare-and-set.
 
 use axum::Json;
 use axum::extract::Request;
@@ -13,21 +13,17 @@ use super::app::{KvCaller, Requested};
 use super::authorize::KvGrant;
 use super::conditions::{Conditions, ReadVerdict, entity_tag};
 use super::error::{ApiError, unreceived};
-use super::leases::{expiry, token_of};
+use super::leases::expiry;
 use super::query::{Params, key};
 use super::transaction::rejected;
 use crate::access::AccessError;
 use crate::api::{
-    Blob, CasRequest, Deleted, KeyInfo, KeyInfoPage, LEASE_HEADER, Pair, RANGE_BYTES_MAX, RANGE_LIMIT_MAX,
-    REMAINING_HEADER, REVISION_HEADER, Write, Written,
+    Blob, CasRequest, Deleted, KeyInfo, LEASE_HEADER, Pair, REMAINING_HEADER, REVISION_HEADER, Write, Written,
 };
 use crate::leases::remaining_ms;
 use crate::machine::{
-    Command, Expect, Range, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
+    Command, Expect, Readable, Rejection, Response as Applied, VALUE_BYTES_MAX, Value, check_key,
 };
-
-/// Default number of pairs in a page.
-const RANGE_LIMIT: usize = 100;
 
 /// When a key ends, and its lease; `None` if it is permanent.
 pub(super) type KeyEnd = Option<(Time, Option<u64>)>;
@@ -182,46 +178,6 @@ pub(super) fn check_value(value: &Bytes) -> Result<(), ApiError> {
         return Err(ApiError::too_large(value.len(), VALUE_BYTES_MAX));
     }
     Ok(())
-}
-
-pub(super) async fn range(
-    KvCaller(node): KvCaller,
-    grant: KvGrant,
-    mut params: Params,
-) -> Result<Json<KeyInfoPage>, ApiError> {
-    let owner = token_of(&mut params)?;
-    let (range, stale) = range_of(params)?;
-    let read = move |state: &dyn Readable| {
-        let view = grant.view(state)?;
-        let page = owner.map_or_else(|| view.range(&range), |owner| view.range_of_token(&range, owner))?;
-        let ends: Vec<KeyEnd> = page.entries.iter().map(|(key, _)| view.end_of(key)).collect();
-        Ok::<_, AccessError>((page, ends))
-    };
-    let (page, ends) = node.query(stale, read).await??;
-    let entries = page.entries.iter().zip(ends).map(|((key, value), end)| key_info(&node, key, value, end));
-    let next = page.next.map(|key| key.to_string());
-    Ok(Json(KeyInfoPage { entries: entries.collect(), next, revision: page.revision }))
-}
-
-/// Parses the range to read, and whether the result may be stale.
-pub(super) fn range_of(mut params: Params) -> Result<(Range, bool), ApiError> {
-    let stale = params.flag("stale")?;
-    let limit =
-        params.number("limit")?.map_or(RANGE_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    if !(1..=RANGE_LIMIT_MAX).contains(&limit) {
-        return Err(ApiError::invalid(format!(
-            "limit is {limit}: give 1 to {RANGE_LIMIT_MAX}, and start the next page at `next`"
-        )));
-    }
-    let range = Range {
-        prefix: params.take("prefix").unwrap_or_default(),
-        start: params.take("start"),
-        end: params.take("end"),
-        limit,
-        bytes_max: RANGE_BYTES_MAX,
-    };
-    params.finish()?;
-    Ok((range, stale))
 }
 
 pub(super) fn deleted(previous: Option<u64>) -> Deleted {

@@ -7,7 +7,7 @@ use quorate_service::extension::Profile;
 use quorate_service::extension::http::{JSON_BYTES_MAX, Terms, guard, strict};
 
 use super::app::KvApp;
-use super::{batch, kv, leases, transaction, watch};
+use super::{batch, kv, leases, range, transaction, watch};
 use crate::access::TokenRole;
 use crate::api::{BATCH_FORMAT, BATCH_HEADER};
 use crate::config::COMMAND_BYTES_MAX;
@@ -18,8 +18,8 @@ use crate::machine::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub static PROFILE: Profile = {
     let mut profile = Profile::PLAIN;
     profile.size_heading = Some("keys");
-    profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/cas, /v1/batch, /v1/read, /v1/transaction, /v1/delete-prefix, \
-            /v1/leases, /v1/lease-usage, /v1/watch";
+    profile.paths = "keys are under /v1/kv/, the rest is /v1/range, /v1/range-stream, /v1/cas, /v1/batch, /v1/read, /v1/transaction, \
+            /v1/delete-prefix, /v1/leases, /v1/lease-usage, /v1/watch";
     profile.event_paths = &["/v1/watch"];
     profile.url_advice = ", and 16384 bytes for a key: use a shorter key, or send the parameters of a range as the body of POST /v1/range";
     profile.condition_advice =
@@ -40,7 +40,7 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
         "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/leases" | "/v1/leases/{id}" if is_read => {
             TokenRole::Read
         }
-        "/v1/range" | "/v1/read" | "/v1/watch" => TokenRole::Read,
+        "/v1/range" | "/v1/range-stream" | "/v1/read" | "/v1/watch" => TokenRole::Read,
         "/v1/kv" | "/v1/kv/" | "/v1/kv/{*key}" | "/v1/cas" | "/v1/batch" => TokenRole::Write,
         "/v1/transaction" | "/v1/delete-prefix" => TokenRole::Write,
         "/v1/leases" | "/v1/leases/{id}" | "/v1/leases/{id}/renew" => TokenRole::Write,
@@ -50,7 +50,7 @@ pub(super) fn terms(method: &Method, route: &str) -> Terms {
     // Each command names its token, and the state machine checks it.
     terms.is_checked_once = false;
     terms.body_max = if route.starts_with("/v1/kv") { VALUE_BYTES_MAX } else { JSON_BYTES_MAX };
-    terms.is_read = is_read || ["/v1/read", "/v1/range"].contains(&route);
+    terms.is_read = is_read || ["/v1/read", "/v1/range", "/v1/range-stream"].contains(&route);
     terms
 }
 
@@ -71,7 +71,8 @@ pub(super) fn router(app: KvApp) -> Router {
         .route("/v1/kv", keys.clone())
         .route("/v1/kv/", keys.clone())
         .route("/v1/kv/{*key}", keys)
-        .route("/v1/range", get(kv::range).post(kv::range))
+        .route("/v1/range", get(range::page).post(range::page))
+        .route("/v1/range-stream", get(range::whole).post(range::whole))
         .route("/v1/leases", get(leases::list))
         .route("/v1/watch", get(watch::watch))
         .merge(strict(without_parameters, &app.service));

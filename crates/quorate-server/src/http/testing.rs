@@ -8,8 +8,9 @@ use quorate_service::extension::http::without_mark;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
-use super::kv::{cas_command, range_of, wanted};
+use super::kv::{cas_command, wanted};
 use super::query::Params;
+use super::range::range_of;
 use super::transaction::transaction_command;
 use super::watch::watched;
 use crate::api::{CasRequest, ErrorBody};

@@ -4,7 +4,7 @@
 //! id that it has seen in the header `Last-Event-ID`, as browsers do, and continues there. Within a revision with
 //! several changes, the id also counts those that were sent: `41-2` is two changes after revision 41.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::mem;
 use std::pin::Pin;
@@ -17,18 +17,17 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
-use quorate::rt::nonpoison::Mutex;
 use quorate_node::{Node, ReadError};
-use quorate_service::extension::http::{RETRY_AFTER_MS, UNBUFFERED};
+use quorate_service::extension::http::UNBUFFERED;
 
 use super::app::{KvApp, KvCaller};
 use super::authorize::KvGrant;
 use super::error::ApiError;
 use super::events::{EventPage, EventText, UnreadEvents, cut};
+use super::places::{StreamPlace, StreamPlaces};
 use super::query::Params;
-use crate::access::{AccessError, TokenId};
+use crate::access::AccessError;
 use crate::api::{EventId, PROGRESS_HEADER};
-use crate::leases::SHARE_TIMES;
 use crate::machine::Readable;
 use crate::watch::{WatchError, Watcher};
 
@@ -42,22 +41,10 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 const LAST_EVENT_ID: &str = "last-event-id";
 
 /// State shared by all watches of a node.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct KeyWatches {
-    places: Arc<Mutex<WatchCounts>>,
+    places: StreamPlaces,
     unread: Arc<UnreadEvents>,
-}
-
-#[derive(Debug, Default)]
-struct WatchCounts {
-    all: usize,
-    of_tokens: BTreeMap<TokenId, usize>,
-}
-
-/// Counts for one watch until it is dropped.
-struct WatchPlace {
-    places: Arc<Mutex<WatchCounts>>,
-    token: Option<TokenId>,
 }
 
 /// Event stream of one watch.
@@ -72,7 +59,7 @@ struct WatchEvents {
     known: usize,
     confirmed: Pin<Box<dyn Future<Output = bool> + Send>>,
     ended: bool,
-    _place: WatchPlace,
+    _place: StreamPlace,
 }
 
 /// Sends changes as server-sent events. The last event has the type `error`.
@@ -86,7 +73,7 @@ pub(super) async fn watch(
     let (prefix, after) = watched(&uri)?;
     // A browser repeats the parameter of its first request.
     let after = last_event(&headers)?.or(after);
-    let place = app.watches.admit(grant.id())?;
+    let place = app.watches.places.admit(grant.id())?;
     // Linearizable: the watch starts after every write acknowledged before, and not on a node that lost its cluster.
     let client = grant.clone();
     let start = move |state: &dyn Readable| {
@@ -226,59 +213,18 @@ impl WatchEvents {
     }
 }
 
+impl Default for KeyWatches {
+    fn default() -> Self {
+        Self { places: StreamPlaces::new("watches", WATCHES_MAX), unread: Arc::default() }
+    }
+}
+
 impl KeyWatches {
     pub(super) fn show_limits(&self, node: &Node<()>) {
         let (places, unread) = (self.places.clone(), self.unread.clone());
-        node.watch_limit("watches", "spread the watches over more members", move || {
-            (places.lock().all, WATCHES_MAX)
-        });
+        node.watch_limit("watches", "spread the watches over more members", move || places.usage());
         node.watch_limit("unread_event_bytes", "the slowest watches end at the limit", move || {
             unread.usage()
         });
-    }
-
-    /// Admits a watch. A token may have [`SHARE_TIMES`] as many as are still free.
-    fn admit(&self, token: Option<TokenId>) -> Result<WatchPlace, ApiError> {
-        let mut places = self.places.lock();
-        let own = token.and_then(|token| places.of_tokens.get(&token).copied()).unwrap_or(0);
-        let error = match WATCHES_MAX - places.all {
-            0 => format!("this node has {WATCHES_MAX} watches, which is the limit: use another node"),
-            free if own >= free * SHARE_TIMES => {
-                format!(
-                    "this token has {own} watches on this node, which is its share of the {WATCHES_MAX}: close some, or use another node"
-                )
-            }
-            _ => {
-                places.all += 1;
-                places.of_tokens.extend(token.map(|token| (token, own + 1)));
-                return Ok(WatchPlace { places: self.places.clone(), token });
-            }
-        };
-        Err(ApiError::overloaded(RETRY_AFTER_MS, error))
-    }
-}
-
-impl Drop for WatchPlace {
-    fn drop(&mut self) {
-        let mut places = self.places.lock();
-        places.all -= 1;
-        if let Some((token, own @ 2..)) = self.token.and_then(|token| places.of_tokens.remove_entry(&token)) {
-            places.of_tokens.insert(token, own - 1);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_token_finds_capacity_beside_the_others() {
-        let watches = KeyWatches::default();
-        let fill = |token| std::iter::from_fn(|| watches.admit(token).ok()).collect::<Vec<_>>();
-        let held = [Some(TokenId(1)), Some(TokenId(2)), None].map(fill);
-        assert_eq!(held.each_ref().map(Vec::len), [768, 192, 64]);
-        drop(held);
-        assert!(watches.places.lock().of_tokens.is_empty() && fill(None).len() == WATCHES_MAX);
     }
 }

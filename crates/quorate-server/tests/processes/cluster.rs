@@ -445,6 +445,13 @@ pub(crate) async fn fetch(server: &Server, path: &str) -> (u16, String) {
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
+/// The lines between the first and the last one of a dump, which must be whole.
+pub(crate) fn pairs_of(dump: &str) -> &str {
+    let lines = dump.strip_prefix("{\"dump\":\"begin\",\"format\":1}\n").expect("a first line");
+    let end = format!("{{\"dump\":\"end\",\"keys\":{}}}\n", lines.lines().count() - 1);
+    lines.strip_suffix(&end).expect("a last line")
+}
+
 pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }

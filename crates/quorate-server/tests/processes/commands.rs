@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, LONG, Server, fetch, found, free_address, quorate, stderr, until};
+use crate::cluster::{Cluster, LONG, Server, fetch, found, free_address, pairs_of, quorate, stderr, until};
 
 fn command(server: &Server, args: &[&str]) -> Command {
     let mut command = server.command(args);
@@ -57,7 +57,8 @@ async fn transactions_and_prefixes_work_from_a_shell_and_a_dump_has_no_key_that_
         assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
     }
     let dump = server.quorate(&["dump"]).await;
-    assert_eq!(serde_json::from_slice::<Value>(&dump.stdout).unwrap()["key"], "a/1");
+    let pair: Value = serde_json::from_str(pairs_of(str::from_utf8(&dump.stdout).unwrap())).unwrap();
+    assert_eq!(pair["key"], "a/1");
     assert!(stderr(&dump).contains("keys that expire are left out: 1"), "{}", stderr(&dump));
     let all = server.ok(&["range", "--json"]).await;
     assert!(
@@ -79,6 +80,11 @@ async fn transactions_and_prefixes_work_from_a_shell_and_a_dump_has_no_key_that_
             "transaction",
             r#"{"writes": [{"delete": {"key": "k"}}, {"delete": {"key": "k"}}]}"#,
             r#"second one of the key "k""#,
+        ),
+        (
+            "transaction",
+            r#"{"writes": [{"put": {"key": "a", "value": {"text": null}}}]}"#,
+            r#"the value of the key "a": give either"#,
         ),
         ("transaction", &many, "at most 128"),
     ] {
@@ -141,6 +147,61 @@ async fn a_range_of_many_pages_is_printed_whole() {
     assert_eq!(server.ok(&["range", "page/", "--limit", "7"]).await.lines().count(), 7);
 }
 
+/// The server ends the stream of a client that reads nothing. So the command has to read on while its output is blocked.
+#[tokio::test]
+async fn the_reader_of_a_range_may_pause_for_any_time() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    // More than the sockets buffer.
+    let value = "x".repeat(1024 * 1024);
+    for number in 10..26 {
+        cluster.put(&number.to_string(), &value).await;
+    }
+    let mut listing = command(server, &["range"]).spawn().unwrap();
+    let mut lines = BufReader::new(listing.stdout.take().unwrap()).lines();
+    let mut printed = vec![lines.next_line().await.unwrap().unwrap()];
+    server.ok(&["delete", "25"]).await;
+    let is_released =
+        async || fetch(server, "/metrics").await.1.contains("_used{limit=\"range_streams\"} 0\n");
+    until("the server has sent the range", is_released).await;
+
+    while let Some(line) = lines.next_line().await.unwrap() {
+        printed.push(line);
+    }
+    assert!(listing.wait().await.unwrap().success());
+    assert!(printed.into_iter().eq((10..26).map(|number| format!("{number}\t{value}"))));
+}
+
+#[tokio::test]
+async fn a_dump_that_is_not_whole_sets_no_key() {
+    let cluster = Cluster::of(1).await;
+    let server = &cluster.servers[0];
+    let empty = server.ok(&["dump"]).await;
+    for key in ["a", "b"] {
+        cluster.put(key, "old").await;
+    }
+    let dump = server.ok(&["dump"]).await.replace("old", "new");
+    let lines = Vec::from_iter(dump.lines());
+    let failed = server.quorate(&["dump", "--from", "missing"]).await;
+    for (text, cause) in [
+        (lines[..2].join("\n"), "was cut after 1 keys"),
+        (lines[1..].join("\n"), "has no beginning"),
+        ([lines[0], lines[2], lines[3]].join("\n"), "if you have edited it"),
+        (String::from_utf8(failed.stdout).unwrap(), "was cut after 0 keys"),
+    ] {
+        let refused = fed(server, &["load", "-"], text.into()).await;
+        assert!(refused.status.code() == Some(2) && stderr(&refused).contains(cause), "{}", stderr(&refused));
+    }
+    assert_eq!(server.ok(&["range"]).await, "a\told\nb\told\n");
+
+    let array = format!("[{}]", lines.join(",\n"));
+    for (text, keys) in [(&*empty, 0), ("", 0), (lines[2], 1), (&array, 2)] {
+        let loaded = fed(server, &["load", "-"], text.into()).await;
+        assert_eq!(loaded.stdout, format!("set {keys} keys\n").as_bytes(), "{}", stderr(&loaded));
+    }
+    assert_eq!(server.ok(&["range"]).await, "a\tnew\nb\tnew\n");
+}
+
 #[tokio::test]
 async fn a_dump_is_edited_and_loaded_again() {
     let cluster = Cluster::of(1).await;
@@ -150,8 +211,8 @@ async fn a_dump_is_edited_and_loaded_again() {
         cluster.client.put(key, value.to_vec().into()).await.unwrap();
     }
     let dump = server.ok(&["dump"]).await;
-    assert_eq!(dump.lines().count(), 4, "{dump}");
-    assert_eq!(server.ok(&["dump", "b/"]).await.lines().count(), 2);
+    assert_eq!(pairs_of(&dump).lines().count(), 4, "{dump}");
+    assert_eq!(pairs_of(&server.ok(&["dump", "b/"]).await).lines().count(), 2);
     let dir = tempfile::tempdir().unwrap();
     let [file, backup] = ["dump", "backup"].map(|name| dir.path().join(name).to_str().unwrap().to_owned());
     server.ok(&["backup", "--to", &backup]).await;
@@ -169,7 +230,7 @@ async fn a_dump_is_edited_and_loaded_again() {
         assert_eq!(found.bytes, value, "{key}");
     }
     for (wrong, says) in
-        [("{\"key\": \"x\"}", "line 7: missing field `value`"), (dump.as_str(), "in two lines")]
+        [("{\"key\": \"x\"}", "line 9: missing field `value`"), (dump.as_str(), "in two lines")]
     {
         std::fs::write(&file, format!("{edited}{wrong}")).unwrap();
         let said = server.fails(2, &["load", &file]).await;

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use quorate_node::AlarmKind;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, free_address, output, quorate, stderr, until};
+use crate::cluster::{
+    Cluster, PROGRAM, Server, Writer, free_address, output, pairs_of, quorate, stderr, until,
+};
 
 /// A short log, so that members that lag receive the whole state.
 const SHORT_LOG: [&str; 4] = ["--snapshot-every", "5", "--snapshot-keep", "0"];
@@ -88,7 +90,7 @@ async fn a_backup_is_restored_to_disk_and_to_memory() {
     }
     cluster.servers[0].ok(&["backup", "--to", &first]).await;
     let expected = offline(&["dump", "--from", &first]).await;
-    assert_eq!(expected.lines().count(), 30);
+    assert_eq!(pairs_of(&expected).lines().count(), 30);
 
     offline(&["restore", "--from", &first, "--data", &disk, "--state", "disk"]).await;
     let mut server = Server::new(1, disk.clone().into());

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{Cluster, PROGRAM, Server, fetch, quorate, stderr, until};
+use crate::cluster::{Cluster, PROGRAM, Server, fetch, pairs_of, quorate, stderr, until};
 use crate::prerequisites::can_mount;
 
 const MIB: u64 = 1024 * 1024;
@@ -78,7 +78,7 @@ async fn backup_has(server: &Server, file: &Path, keys: usize) {
     let file = file.to_str().unwrap();
     server.ok(&["backup", "--to", file]).await;
     let dump = quorate(&["dump", "--from", file]).await;
-    assert_eq!(String::from_utf8(dump.stdout).unwrap().lines().count(), keys);
+    assert_eq!(pairs_of(str::from_utf8(&dump.stdout).unwrap()).lines().count(), keys);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use quorate_server::client::{Consistency, RangeQuery};
 use quorate_server::machine::KeyValue;
 use quorate_server::secret::Secret;
 
-use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, quorate, until};
+use crate::cluster::{Cluster, PROGRAM, Server, Writer, copy_dir, found, pairs_of, quorate, until};
 
 /// A data directory of each version, written by [`write_data`]. The zeroes at the end of the log are left out.
 ///
@@ -303,7 +303,10 @@ async fn the_data_of_0_1_1_is_read() {
         for server in &servers[..2] {
             // A dump comes from this member, but only a read waits until it has a leader.
             assert_eq!(ask(server, &["get", "replaced"]).await, "2");
-            assert_eq!(ask(server, &["dump"]).await, fs::read_to_string(of_0_1_1("dump")).unwrap());
+            assert_eq!(
+                pairs_of(&ask(server, &["dump"]).await),
+                fs::read_to_string(of_0_1_1("dump")).unwrap()
+            );
             assert!(server.fails(1, &["get", "replaced"]).await.contains("needs a token"));
         }
         let quorum: QuorumStatus =
@@ -332,14 +335,17 @@ async fn the_backup_and_the_dump_of_0_1_1_are_read() {
     let token = golden_token(dir.path());
     let [backup, dump] = ["backup", "dump"].map(|name| of_0_1_1(name).to_str().unwrap().to_owned());
     let expected = fs::read_to_string(&dump).unwrap();
-    assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, expected.as_bytes());
+    assert_eq!(
+        pairs_of(str::from_utf8(&quorate(&["dump", "--from", &backup]).await.stdout).unwrap()),
+        expected
+    );
     for state in ["memory", "disk"] {
         let mut server = Server::new(1, dir.path().join(state));
         let data = server.data.to_str().unwrap();
         server.ok(&["restore", "--from", &backup, "--data", data, "--state", state]).await;
         server.start();
         assert_eq!(server.ok(&["get", "replaced", "--token-file", &token]).await, "2");
-        assert_eq!(server.ok(&["dump", "--token-file", &token]).await, expected);
+        assert_eq!(pairs_of(&server.ok(&["dump", "--token-file", &token]).await), expected);
     }
     let cluster = Cluster::of(1).await;
     cluster.servers[0].ok(&["load", &dump]).await;
@@ -348,7 +354,7 @@ async fn the_backup_and_the_dump_of_0_1_1_are_read() {
         let pair = |line| serde_json::from_str::<Pair>(line).map(|pair| (pair.key, pair.value)).unwrap();
         text.lines().map(pair).collect::<Vec<_>>()
     };
-    assert_eq!(pairs(&cluster.servers[0].ok(&["dump"]).await), pairs(&expected));
+    assert_eq!(pairs(pairs_of(&cluster.servers[0].ok(&["dump"]).await)), pairs(&expected));
 }
 
 /// What releases with leases wrote: the directories of a cluster that was killed, and a backup of the same state. The wall clocks were
@@ -432,7 +438,7 @@ async fn has_the_state_of(golden: &Golden, server: &Server, token: &str) {
     // A dump leaves out the keys that expire.
     let dump = server.ok(&["dump", "--token-file", token]).await;
     let permanent: Vec<_> =
-        dump.lines().map(|line| serde_json::from_str::<Pair>(line).unwrap().key).collect();
+        pairs_of(&dump).lines().map(|line| serde_json::from_str::<Pair>(line).unwrap().key).collect();
     assert_eq!(permanent, ["early/b", "early/once", "late/b", "late/once"]);
 }
 
@@ -466,7 +472,8 @@ fn assert_is_reused(segment: &[u8]) {
 async fn the_dumps_of_0_1_4_and_later_are_read() {
     for golden in [GOLDEN_0_1_4, GOLDEN_0_1_5] {
         let [backup, dump] = ["backup", "dump"].map(|name| golden.path(name).to_str().unwrap().to_owned());
-        assert_eq!(quorate(&["dump", "--from", &backup]).await.stdout, fs::read(&dump).unwrap());
+        let printed = String::from_utf8(quorate(&["dump", "--from", &backup]).await.stdout).unwrap();
+        assert_eq!(pairs_of(&printed), fs::read_to_string(&dump).unwrap());
         let cluster = Cluster::of(1).await;
         cluster.servers[0].ok(&["load", &dump]).await;
         assert_eq!(

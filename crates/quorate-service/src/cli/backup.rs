@@ -1,14 +1,14 @@
 //! `backup` and `restore`.
 
 use std::io::{Read as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::recovery::{BackupError, BackupFile, BackupInfo, BackupLocation, PartialBackup};
+use quorate_node::recovery::{BackupError, BackupFile, BackupLocation, PartialBackup};
 use quorate_node::show::quoted;
 use quorate_node::{AlarmKind, NodeId};
 use serde_json::json;
@@ -141,14 +141,8 @@ pub(crate) async fn backup(
     output::about(is_stdout, &text)
 }
 
-/// Writes a backup to a file. If a server fails, another one of `--server` does the work.
-pub async fn download(global: &Global, to: &Path) -> Result<BackupInfo, Failure> {
-    await_quorum(global).await?;
-    download_from(global, "/v1/backup", &to.into(), BackupFile::finish).await
-}
-
 /// Takes a verified backup into a private file without a name, in `TMPDIR`. If a server fails, another one of `--server` does the work.
-pub async fn download_unnamed(global: &Global) -> Result<BackupLocation, Failure> {
+pub(crate) async fn download_unnamed(global: &Global) -> Result<BackupLocation, Failure> {
     let copy = unnamed()?;
     await_quorum(global).await?;
     download_from(global, "/v1/backup", &copy, BackupFile::finish).await?;

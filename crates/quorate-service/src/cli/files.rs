@@ -13,7 +13,6 @@ pub use quorate_host::new_file::PRIVATE;
 use quorate_host::new_file::{self, NewFile};
 use quorate_host::{Host, fs};
 use quorate_node::input;
-use tempfile::TempDir;
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::input_file::InputFile;
@@ -257,12 +256,7 @@ fn sync_stream(file: &File) -> io::Result<()> {
     }
 }
 
-/// Creates a folder for a copy that is needed only while this command runs.
-pub fn temporary() -> Result<TempDir, Failure> {
-    tempfile::tempdir().map_err(|error| no_copy(&error))
-}
-
-/// The failure for a copy in a [`temporary`] folder that could not be written.
+/// The failure for a copy in `TMPDIR` that could not be written.
 pub fn no_copy(error: &io::Error) -> Failure {
     let message = format!("cannot make a temporary copy: {error}; TMPDIR can name another folder for it");
     Failure::new(Exit::Failed, "io", message)

@@ -1,31 +1,28 @@
 //! The commands `tables`, `rows` and `dump` of a program on `quorate-tables`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorate::AsyncRuntime as _;
 use quorate::impls::TokioRuntime;
-use quorate_node::disk::{KeySelection, TableAnswer, TablePosition, TableQuery, TableSize};
+use quorate_node::disk::{KeySelection, TablePosition, TableQuery, TableSize};
 use quorate_node::fleet::{GroupId, read_saved_states};
-use quorate_node::secret::shown_file;
-use tempfile::TempDir;
+use quorate_node::recovery::BackupLocation;
 
 use crate::cli::admin::TIMEOUT;
+use crate::cli::dump_output::DumpOutput;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::files::{OutputFile, PRIVATE, temporary};
 use crate::cli::output::{self, thousands};
-use crate::cli::{self, Global, Reach, backup, balance};
+use crate::cli::{self, Global, Reach, balance};
 use crate::client::{Call, CallKind, Client};
-use crate::service::tables::{DumpTables, TableRequest};
+use crate::paths::path_or_stream;
+use crate::service::tables::{DumpTables, TableReply, TableRequest};
 
 /// Maximum groups that are counted at once.
 const COUNTED_GROUPS_MAX: usize = 8;
-
-/// Size from which the text of a dump is printed, in bytes.
-const PART_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TableCommand {
@@ -61,11 +58,11 @@ pub(crate) struct RowsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DumpArgs {
-    /// Read a backup instead of a running cluster
-    #[arg(long, value_name = "FILE")]
+    /// Read a backup instead of a running cluster; - is standard input
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     from: Option<PathBuf>,
     /// Write to this file instead of standard output; an existing one is replaced when the new one is complete
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_or_stream())]
     to: Option<PathBuf>,
     /// Only this group
     #[arg(long, value_name = "ID")]
@@ -78,12 +75,6 @@ pub(crate) struct TableProgram {
     /// `None` if it has no tables.
     pub(crate) dump: Option<DumpTables>,
     pub(crate) has_groups: bool,
-}
-
-/// Collects the lines of a dump, and prints them in parts.
-struct DumpOutput {
-    file: Option<OutputFile>,
-    text: Vec<u8>,
 }
 
 impl TableCommand {
@@ -167,7 +158,7 @@ async fn count(client: &Client, group: Option<GroupId>) -> Result<Vec<TableSize>
     let mut parts = Vec::new();
     let mut from = None;
     loop {
-        let answer = ask(client, group, TableQuery::Sizes { from }).await?;
+        let answer = ask(client, group, TableQuery::Sizes { from }).await?.answer;
         parts.extend(answer.sizes);
         from = answer.next;
         if from.is_none() {
@@ -185,93 +176,64 @@ async fn rows(global: &Global, args: RowsArgs) -> Result<(), Failure> {
         .unwrap_or(KeySelection::All);
     let mut from = TablePosition { table: args.table, cursor: None };
     let mut limit = args.limit;
-    while limit > 0 {
-        let answer = ask(&client, args.group, TableQuery::Rows { from, keys: keys.clone(), limit }).await?;
-        let mut text = Vec::new();
-        for row in &answer.rows {
-            add_line(&mut text, args.group, row);
-        }
-        output::bytes(&text)?;
+    let mut indexes = BTreeSet::new();
+    let has_more = loop {
+        let query = TableQuery::Rows { from, keys: keys.clone(), limit };
+        let TableReply { answer, index } = ask(&client, args.group, query).await?;
+        indexes.insert(index);
+        let text = String::from_iter(answer.rows.iter().map(|row| with_group(args.group, row) + "\n"));
+        output::bytes(text.as_bytes())?;
 
-        let Some(next) = answer.next else { return Ok(()) };
-        from = next;
         limit = limit.saturating_sub(answer.rows.len() as u64);
+        match answer.next {
+            Some(next) if limit > 0 => from = next,
+            next => break next.is_some(),
+        }
+    };
+
+    if indexes.len() > 1 {
+        output::note(
+            "the rows were read in parts, and commands ran in between, so they may not be of one moment; `dump` prints one moment",
+        );
     }
-    output::note(&format!(
-        "more rows follow after the first {}; raise --limit, or use `dump`",
-        thousands(args.limit)
-    ));
+    if has_more {
+        let limit = thousands(args.limit);
+        output::note(&format!("more rows follow after the first {limit}; raise --limit, or use `dump`"));
+    }
     Ok(())
 }
 
-async fn ask(client: &Client, group: Option<GroupId>, query: TableQuery) -> Result<TableAnswer, Failure> {
+async fn ask(client: &Client, group: Option<GroupId>, query: TableQuery) -> Result<TableReply, Failure> {
     let request = TableRequest { group, query };
     let call = Call::post("/v1/admin/read-tables", &request, CallKind::Read)?;
     Ok(client.json(&call).await?)
 }
 
 async fn dump(global: &Global, args: DumpArgs, dump_tables: DumpTables) -> Result<(), Failure> {
-    if let Some(backup) = &args.from
-        && args.to.as_ref().is_some_and(|to| is_same_file(backup, to))
-    {
-        let error = "the dump would overwrite its backup; give --to another file";
-        return Err(Failure::new(Exit::Usage, "usage", error));
-    }
-
-    let file = args.to.map(|to| OutputFile::create(&to, PRIVATE)).transpose()?;
-    let (backup, downloaded) = match args.from {
-        Some(backup) => (backup, None),
-        None => {
-            let folder = temporary()?;
-            let backup = folder.path().join("backup");
-            backup::download(global, &backup).await?;
-            (backup, Some(folder))
-        }
-    };
-
-    let output = DumpOutput { file, text: Vec::new() };
-    let printed = TokioRuntime::spawn_blocking(move || {
-        print_backup(&backup, downloaded, args.group, dump_tables, output)
-    });
-    let missing = printed.await.map_err(Failure::other)??;
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let error =
-        format!("the backup is partial, so the dump lacks groups: {}", thousands(missing.len() as u64));
-    Err(Failure::new(Exit::Failed, "groups_missing", error))
+    let (output, backup) = DumpOutput::begin(global, args.from.as_deref(), args.to.as_deref()).await?;
+    let printed = TokioRuntime::spawn_blocking(move || print_backup(backup, &args, dump_tables, output));
+    printed.await.map_err(Failure::other)?
 }
 
-/// False if one of them does not exist.
-fn is_same_file(one: &Path, other: &Path) -> bool {
-    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
-}
-
-/// Returns the wanted groups that a partial backup lacks. Blocks.
+/// Blocks.
 fn print_backup(
-    backup: &Path,
-    mut downloaded: Option<TempDir>,
-    wanted: Option<GroupId>,
+    backup: BackupLocation,
+    args: &DumpArgs,
     dump_tables: DumpTables,
     mut output: DumpOutput,
-) -> Result<Vec<GroupId>, Failure> {
-    let name = if downloaded.is_some() {
-        "the cluster".to_owned()
-    } else {
-        shown_file(backup).display().to_string()
-    };
+) -> Result<(), Failure> {
+    let name =
+        if args.from.is_some() { backup.name().display().to_string() } else { "the cluster".to_owned() };
     let mut is_found = false;
     let missing = read_saved_states(backup, |group, state| {
-        // The file is open now. Without its name, its space is free again however this process ends.
-        drop(downloaded.take());
-        if wanted.is_some() && group != wanted {
+        if args.group.is_some() && group != args.group {
             return Ok(());
         }
         is_found = true;
 
         let mut printed = Ok(());
         let read = dump_tables(state, &mut |row| {
-            printed = output.add(group, row);
+            printed = output.add(&with_group(group, row));
             if printed.is_ok() { Ok(()) } else { Err(io::ErrorKind::Other.into()) }
         });
         // An error of the output also ends the reading.
@@ -281,40 +243,26 @@ fn print_backup(
         })
     })?;
 
-    if let Some(group) = wanted
-        && !is_found
-    {
-        return Err(Failure::new(Exit::Failed, "backup", format!("{name} has no group {group}")));
-    }
-    output.finish()?;
-    Ok(if wanted.is_some() { Vec::new() } else { missing })
-}
-
-impl DumpOutput {
-    fn add(&mut self, group: Option<GroupId>, row: &str) -> Result<(), Failure> {
-        add_line(&mut self.text, group, row);
-        if self.text.len() >= PART_BYTES { self.print() } else { Ok(()) }
-    }
-
-    fn finish(mut self) -> Result<(), Failure> {
-        self.print()?;
-        self.file.map_or(Ok(()), OutputFile::finish)
-    }
-
-    fn print(&mut self) -> Result<(), Failure> {
-        let text = std::mem::take(&mut self.text);
-        match &mut self.file {
-            Some(file) => file.write(&text),
-            None => output::bytes(&text),
+    match args.group {
+        Some(group) if !is_found => {
+            Err(Failure::new(Exit::Failed, "backup", format!("{name} has no group {group}")))
         }
+        None if !missing.is_empty() => {
+            output.finish_partial("rows", missing.len())?;
+            let error = format!(
+                "the backup is partial, so the dump lacks groups: {}",
+                thousands(missing.len() as u64)
+            );
+            Err(Failure::new(Exit::Failed, "groups_missing", error))
+        }
+        _ => output.finish("rows"),
     }
 }
 
 /// A row is an object in JSON. In a fleet, its group becomes its first field.
-fn add_line(text: &mut Vec<u8>, group: Option<GroupId>, row: &str) {
+fn with_group(group: Option<GroupId>, row: &str) -> String {
     match group.zip(row.strip_prefix('{')) {
-        Some((group, fields)) => text.extend(format!(r#"{{"group":{group},{fields}"#).bytes()),
-        None => text.extend(row.bytes()),
+        Some((group, fields)) => format!(r#"{{"group":{group},{fields}"#),
+        None => row.to_owned(),
     }
-    text.push(b'\n');
 }

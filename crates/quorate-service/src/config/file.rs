@@ -117,26 +117,8 @@ fn line_at(text: &str, offset: usize) -> usize {
 fn closest(command: &Command, key: &str) -> Option<String> {
     let key = key.replace('_', "-").to_lowercase();
     let names = command.get_arguments().filter_map(Arg::get_long);
-    let (distance, name) = names.map(|name| (distance(&key, name), name)).min()?;
+    let (distance, name) = names.map(|name| (strsim::levenshtein(&key, name), name)).min()?;
     (distance <= name.len().div_ceil(3)).then(|| name.to_owned())
-}
-
-/// Levenshtein distance: characters to insert, delete or replace to turn one text into the other.
-fn distance(from: &str, to: &str) -> usize {
-    let mut row: Vec<usize> = (0..=to.chars().count()).collect();
-    for (above, a) in from.chars().enumerate() {
-        let mut left = above.saturating_add(1);
-        let mut corner = above;
-        let mut next = vec![left];
-        for (b, &up) in to.chars().zip(row.iter().skip(1)) {
-            let replaced = corner.saturating_add(usize::from(a != b));
-            left = replaced.min(left.saturating_add(1)).min(up.saturating_add(1));
-            corner = up;
-            next.push(left);
-        }
-        row = next;
-    }
-    row.last().copied().unwrap_or(0)
 }
 
 #[cfg(test)]

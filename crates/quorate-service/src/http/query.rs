@@ -2,6 +2,7 @@
 
 use axum::extract::{FromRequest, Request};
 use axum::http::{Method, Uri};
+use percent_encoding::percent_decode_str;
 
 use super::error::ApiError;
 use super::json::whole_body;
@@ -96,29 +97,15 @@ impl Params {
 
 /// Decodes percent-encoding. In a query, `+` is a space.
 pub fn percent_decode(text: &str, query: bool) -> Result<String, ApiError> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'+' if query => b' ',
-            b'%' => match (rest.next().and_then(digit), rest.next().and_then(digit)) {
-                (Some(high), Some(low)) => high << 4 | low,
-                _ => {
-                    return Err(ApiError::invalid(
-                        "a % is not followed by two hexadecimal digits: write it as %25",
-                    ));
-                }
-            },
-            other => other,
-        });
+    // The library would keep such a % as a character, and so read a key that was cut as another one.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err(ApiError::invalid("a % is not followed by two hexadecimal digits: write it as %25"));
     }
-    String::from_utf8(bytes).map_err(|_| not_utf8())
+    let text = if query && text.contains('+') { &text.replace('+', " ") } else { text };
+    percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| not_utf8())
 }
 
 fn not_utf8() -> ApiError {
     ApiError::invalid("the path or a parameter is not UTF-8: encode it as text, for example in base64")
-}
-
-fn digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }

@@ -34,12 +34,21 @@ pub(crate) struct TableRequest {
     pub(crate) query: TableQuery,
 }
 
+/// Its response.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TableReply {
+    #[serde(flatten)]
+    pub(crate) answer: TableAnswer,
+    /// The log index of the state that was read.
+    pub(crate) index: Option<u64>,
+}
+
 /// Prints the rows of the application's snapshot.
 pub(crate) type DumpTables = fn(&mut dyn Read, PrintRow<'_>) -> Result<(), Failed>;
 
 /// The states of a node, without their type.
 pub(super) trait TableReader: Send + Sync {
-    fn read(&self, request: TableRequest, limit: Duration) -> BoxFuture<'_, Result<TableAnswer, ApiError>>;
+    fn read(&self, request: TableRequest, limit: Duration) -> BoxFuture<'_, Result<TableReply, ApiError>>;
 
     /// Answers all reads that other members relay to the service, also queries and feeds.
     fn serve(&self) -> BoxFuture<'_, ()>;
@@ -75,7 +84,7 @@ pub(super) fn router(reader: Arc<dyn TableReader>, app: &App) -> Router {
 }
 
 impl<S: StateMachine> TableReader for ServedStates<S> {
-    fn read(&self, request: TableRequest, limit: Duration) -> BoxFuture<'_, Result<TableAnswer, ApiError>> {
+    fn read(&self, request: TableRequest, limit: Duration) -> BoxFuture<'_, Result<TableReply, ApiError>> {
         Box::pin(async move {
             let handler = handler::<S>().ok_or_else(|| ApiError::invalid("this state has no tables"))?;
             let query = ValueBody::json(&request.query).map_err(ApiError::invalid)?;
@@ -93,9 +102,10 @@ impl<S: StateMachine> TableReader for ServedStates<S> {
                     return Err(ApiError::invalid("this cluster has many groups: name one"));
                 }
             };
+            let index = answer.index;
             let answer: Result<TableAnswer, String> =
                 answer.body.decode(Source::Answer).map_err(ApiError::failed)?;
-            answer.map_err(ApiError::invalid)
+            Ok(TableReply { answer: answer.map_err(ApiError::invalid)?, index })
         })
     }
 
