@@ -129,7 +129,7 @@ pub mod cli {
     pub use crate::cli::admin::promote_when_ready;
     pub use crate::cli::dump_output::{DUMP_FORMAT, DumpOutput};
     pub use crate::cli::exit::Exit;
-    pub use crate::cli::files::{OutputFile, PRIVATE, no_copy};
+    pub use crate::cli::files::{OutputFile, no_copy};
     pub use crate::cli::help::TOOL;
     pub use crate::cli::input_file::{InputError, InputFile, RereadableInput};
     pub use crate::cli::progress::{INTERVAL as PROGRESS_INTERVAL, ProgressLine};

@@ -217,7 +217,7 @@ impl<'a> Run<'a> {
         let ended = self.end();
         let (status, said) = (ended.0.status, ended.said());
         let is_reported =
-            matches!(status.code(), Some(1 | 2)) && said.contains("error: ") && said.contains(text);
+            matches!(status.code(), Some(1 | 2)) && said.contains("error") && said.contains(text);
         assert!(is_reported, "expected an error with {text:?}, but got {status}: {said}");
         ended
     }

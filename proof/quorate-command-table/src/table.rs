@@ -60,7 +60,8 @@ pub(crate) const TABLE: &[Row] = &[
     row(ALL, "inspect {}", "stopped", &[ONLY_READS, MISSING, REPEATED, PRINTS]),
     row(ALL, "recover --data {}", "stopped", &[CHANGES_DIRECTORY, OWNED_DIRECTORY, MISSING, REPEATED]),
     row(ONE_GROUP, "replay --data {}", "stopped", &[CHANGES_DIRECTORY, OWNED_DIRECTORY, MISSING, REPEATED]),
-    row(&[Fleet], "replay --data {}", "stopped", &[OWNED_DIRECTORY, MISSING, REPEATED]),
+    // Groups on disk refuse each replay, before they open anything.
+    row(&[Fleet], "replay --data {}", "stopped", &[]),
     row(
         ALL,
         "serve --id 1 --data {} --listen 127.0.0.1:0 --peer-listen 127.0.0.1:0",

@@ -253,7 +253,7 @@ fn value(given: String) -> Result<Bytes, Failure> {
     }
     let mut bytes = Vec::new();
     let max = VALUE_BYTES_MAX as u64;
-    io::stdin().lock().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
+    InputFile::open(Path::new(&given))?.take(max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() > VALUE_BYTES_MAX {
         let message = format!(
             "the value on standard input has more than {VALUE_BYTES_MAX} bytes: split it over several keys"

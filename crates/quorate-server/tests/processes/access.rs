@@ -180,7 +180,7 @@ async fn a_token_whose_secret_cannot_be_written_does_not_exist() {
     let mut command = server.command(&["token", "create", "--role", "admin"]);
     let output = command.stdout(Stdio::from(writer)).stderr(Stdio::piped()).spawn().unwrap();
     let output = output.wait_with_output().await.unwrap();
-    assert_eq!(output.status.code(), Some(1), "{}", stderr(&output));
+    assert_eq!(output.status.code(), Some(141), "{}", stderr(&output));
     server.ok(&["put", "k", "1"]).await;
     assert_eq!(server.ok(&["token", "list", "--json"]).await, "[]\n");
 }

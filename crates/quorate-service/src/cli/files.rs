@@ -9,7 +9,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-pub use quorate_host::new_file::PRIVATE;
+pub(crate) use quorate_host::new_file::PRIVATE;
 use quorate_host::new_file::{self, NewFile};
 use quorate_host::{Host, fs};
 use quorate_node::input;
@@ -82,11 +82,6 @@ impl OutputFile {
     pub fn open(global: &Global, name: Option<&Path>, input: Option<&InputFile>) -> Result<Self, Failure> {
         let name = name.unwrap_or(Path::new(STREAM));
         Self::at(name, FileTarget::checked(global, name, input)?, PRIVATE)
-    }
-
-    /// Reserves the place for a file with this mode. The name `-` is standard output.
-    pub fn create(name: &Path, mode: u32) -> Result<Self, Failure> {
-        Self::at(name, FileTarget::of(name)?, mode)
     }
 
     pub(crate) fn at(name: &Path, target: FileTarget, mode: u32) -> Result<Self, Failure> {
