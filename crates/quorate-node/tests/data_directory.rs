@@ -108,7 +108,8 @@ fn repeat_after_each_crash(
             let mut clusters: Vec<_> = clusters().into_iter().map(Result::unwrap).collect();
             clusters.dedup();
             assert!(matches!(clusters[..], [Some(_)]), "after {changes} changes: {clusters:?}");
-            assert!(matches!(machine.with(&create), Err(StartError::HoldsData { .. })));
+            assert!(matches!(machine.with(&create), Ok(()) | Err(StartError::HoldsData { .. })));
+            assert_eq!(machine.with(|| inspect(members[0])).unwrap().cluster_id, clusters[0]);
             if first.is_ok() {
                 assert!(changes > 30);
                 break;
@@ -146,6 +147,29 @@ async fn a_restore_on_disk_can_be_repeated_after_a_crash_at_any_point() {
     repeat_after_each_crash(&machine, &["/data"], || {
         restore_on_disk("/backup", "/data", 1, open_book).map(drop).map_err(start_error)
     });
+}
+
+#[tokio::test(crate = "world")]
+async fn the_same_restore_has_the_same_result_until_its_node_has_run() {
+    let (place, other) = (Place::new(), Place::new());
+    let (file, dir) = (backup(&place).await, place.dir(2));
+    let is_refused = |file: &Path, id| {
+        matches!(
+            restore(file, &dir, id, Words::default()),
+            Err(BackupError::Io(StartError::HoldsData { .. }))
+        )
+    };
+    let first = restore(&file, &dir, 2, Words::default()).unwrap();
+    assert_eq!(restore(&file, &dir, 2, Words::default()).unwrap(), first);
+    assert!(is_refused(&file, 3) && is_refused(&backup(&other).await, 2));
+
+    place.restart(2).await.shutdown().await;
+    assert!(is_refused(&file, 2));
+
+    let disk = Place::new();
+    let (file, dir) = (backup_on_disk(&disk).await, disk.dir(2));
+    let first = restore_on_disk(&file, &dir, 2, open_book).unwrap();
+    assert_eq!(restore_on_disk(&file, &dir, 2, open_book).unwrap(), first);
 }
 
 #[test]

@@ -95,7 +95,8 @@ async fn groups_are_shown_moved_saved_and_restored() {
     a.says("group move 1 --voters 2,9", 1, "node 9 is no member").await;
     a.says("group show 2", 0, "group 2 has the voters 1\nnode").await;
     a.says("group skip 3 1", 1, "no replica of group 3 has stopped").await;
-    a.says("group remove 3", 0, "removed").await;
+    a.says("group remove 3", 0, "is removed").await;
+    a.says("group remove 3", 0, "it was removed before").await;
     a.says("group show 3", 1, "there is no group 3").await;
     a.says("status", 0, "groups: 2").await;
     assert!(a.curl("GET /metrics", "").await.1.contains("\nquorate_groups 2\n"));

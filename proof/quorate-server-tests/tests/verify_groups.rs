@@ -77,7 +77,8 @@ fn all_groups_are_compared_and_one_is_refilled() {
     says("verify --group 1 --json", 0, r#""verdict":"agrees""#);
     says("verify --group 999", 1, "there is no group 999");
     says("status --check", 1, "member refill 3 --group 130");
-    says("member refill 2 --group 130", 1, "agrees with the majority");
+    says("member refill 2 --group 130", 0, "agrees with the majority");
+    says("member refill 2", 1, "add --group");
     says("member refill 3 --group 130", 0, "node 3 is refilled");
     says("verify", 0, "all agree: 130 of 130");
     nodes[2].kill();

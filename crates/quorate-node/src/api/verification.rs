@@ -97,6 +97,12 @@ pub enum RefillError {
         /// What has failed.
         cause: String,
     },
+    /// The member needs no refill, for example because an earlier call has refilled it. Nothing was changed.
+    #[error("node {node} agrees with the majority, and needs no refill")]
+    Agrees {
+        /// The member.
+        node: NodeId,
+    },
 }
 
 impl Verification {

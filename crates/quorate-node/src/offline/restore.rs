@@ -36,6 +36,7 @@ use crate::storage::folders::{LOG, SNAPSHOTS};
 use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::new_directory::{self, NewDirectory};
+use crate::storage::restore_record::RestoreRecord;
 use crate::storage::state_folders::StateFolders;
 use quorate_host::fs::File;
 use quorate_host::{Host, HostDirectory};
@@ -56,7 +57,7 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// backup use different indexes and terms.
 ///
 /// `file` is a backup, or a snapshot from a data directory. Returns the id of the new cluster, and what the backup holds.
-/// Blocks while it reads the file twice: once to verify it.
+/// Blocks while it reads the file twice: once to verify it. Until the node has started, the same call returns the same cluster again.
 ///
 /// # Errors
 ///
@@ -99,6 +100,11 @@ pub fn restore<S: StateMachine>(
     let (state, replicated, info, meta) = load(file.name(), file.open()?, ApplicationState::new(machine))?;
     let commands = restored_commands(file.name(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
+    let record = RestoreRecord::new(id, "in memory", &info, &meta);
+    if let Some(cluster_id) = record.earlier(dir)? {
+        return Ok((cluster_id, info));
+    }
+
     let new = NewDirectory::new(dir, id);
     let cluster_id = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
@@ -111,7 +117,8 @@ pub fn restore<S: StateMachine>(
         write_snapshot(&dir.join(SNAPSHOTS), &*replicated.application, || replicated.freeze())
             .map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
-        commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
+        commands.iter().try_for_each(|types| types.write(dir)).map_err(failed)?;
+        record.write(dir).map_err(failed)?;
         record_restored(dir, info.cluster_id).map_err(failed)
     })?;
     Ok((cluster_id, info))
@@ -205,6 +212,11 @@ fn restore_state(
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;
+    let record = RestoreRecord::new(id, "on disk", &info, &meta);
+    if let Some(cluster_id) = record.earlier(dir)? {
+        return Ok((cluster_id, info));
+    }
+
     let new = NewDirectory::new(dir, id);
     let created = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
@@ -226,7 +238,8 @@ fn restore_state(
         encoded_vote(last).and_then(|vote| create_log(log, Some(&vote))).map_err(failed)?;
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
-        commands.iter().try_for_each(|record| record.write(dir)).map_err(failed)?;
+        commands.iter().try_for_each(|types| types.write(dir)).map_err(failed)?;
+        record.write(dir).map_err(failed)?;
         record_restored(dir, info.cluster_id).map_err(failed)
     });
     match (created, damage) {

@@ -53,7 +53,7 @@ pub(crate) const FOLDERS: [ProbedFolder; 5] = [
 /// The folders that hold data, unless they are empty.
 pub(crate) const DATA_FOLDERS: [&str; 4] = [LOG, SNAPSHOTS, GROUPS, STATE];
 /// The small files that a node writes after its identity. A new node must not inherit any: with `log-only`, it would drop a restored state.
-const DATA_FILES: [&str; 22] = [
+const DATA_FILES: [&str; 23] = [
     FOUND_FILE,
     OPENINGS_FILE,
     "change",
@@ -70,6 +70,7 @@ const DATA_FILES: [&str; 22] = [
     "repair",
     "replaced",
     "restored",
+    "restored-from",
     "retired",
     "returning",
     "starts",

@@ -30,7 +30,12 @@ impl Verifier {
         let mut comparison = Comparison::of_responses(self, group).await;
         comparison.add_states().await;
         comparison.conclude().await;
-        let donors = donors(&comparison.evidence, node, from).map_err(refused)?;
+        let evidence = &comparison.evidence;
+        if evidence.verdict(node) == Verdict::Agrees && !evidence.has_other_order(node) {
+            return Err(RefillError::Agrees { node });
+        }
+
+        let donors = donors(evidence, node, from).map_err(refused)?;
         let saved = self.ask(node, key, &RefillQuery { group, donors }).await;
         let saved = saved.map_err(|cause| RefillError::Unfinished { node, cause })??;
         Ok(Refilled { saved, verification: self.verify(group).await })
@@ -92,9 +97,6 @@ fn donors(evidence: &Evidence, node: NodeId, from: Option<NodeId>) -> Result<Vec
         Verdict::Differs(_) => {}
         Verdict::Agrees if evidence.has_other_order(node) => {}
         Verdict::NotCompared { .. } if differs_from_past(node) => {}
-        Verdict::Agrees if evidence.group.is_none() => {
-            return Err(format!("it {}; for a group of a fleet, add --group", Verdict::Agrees));
-        }
         verdict => return Err(format!("it {verdict}")),
     }
     // The replica of a fleet stops until the other voters have replaced it, so these must be a quorum without it.

@@ -117,7 +117,8 @@ async fn no_command_replaces_an_authority_or_a_certificate_that_works() {
     run(&["tls", "init", "--dir", tls_dir]).await;
     refused(&["issue", "1", "--host", "10.0.0.1:7400"], "neither a DNS name nor an IP address").await;
     std::fs::remove_file(tls.join("ca.key")).unwrap();
-    refused(&["init"], "exists without ca.key").await;
+    run(&["tls", "init", "--dir", tls_dir]).await;
+    assert!(!tls.join("ca.key").exists());
     run(&["tls", "init", "--dir", other_dir]).await;
     std::fs::copy(other.join("ca.key"), tls.join("ca.key")).unwrap();
     refused(&["issue", "1"], "from one run of `tls init`").await;

@@ -13,6 +13,7 @@ use crate::cli::admin::{OTHERS_TIMEOUT, TIMEOUT, done};
 use crate::cli::exit::Failure;
 use crate::cli::output::{self, thousands};
 use crate::cli::{self, Global, Reach, balance};
+use crate::client::ClientError;
 use crate::groups::scope::GroupSet;
 use crate::groups::{CreateGroups, GroupsReply, MoveGroup, ReleaseTimers, RemoveGroup, SkipGroupEntry};
 use crate::paths::{path, path_or_stream};
@@ -140,8 +141,14 @@ async fn run(global: &Global, command: GroupCommand) -> Result<(), Failure> {
             done(global, "skipped; now restart the nodes of the stopped replicas, with the same program")
         }
         GroupCommand::Remove { id, abandon } => {
-            let Done { .. } = client.admin("remove-group", &RemoveGroup { id, abandon }).await?;
-            done(global, &format!("group {id} is removed"))
+            match client.admin("remove-group", &RemoveGroup { id, abandon }).await {
+                Ok(Done { .. }) => done(global, &format!("group {id} is removed")),
+                Err(ClientError::Refused(body)) if body.code == "no_group" => done(
+                    global,
+                    &format!("there is no group {id}: it was removed before, or the id is wrong"),
+                ),
+                Err(error) => Err(error.into()),
+            }
         }
         GroupCommand::Restore(args) => restore::restore(global, args).await,
         GroupCommand::ReleaseTimers { ids } => {

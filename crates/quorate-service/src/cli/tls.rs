@@ -86,11 +86,13 @@ fn init(global: &Global, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let exists = |file: &Path| fs::try_exists(file).map_err(|error| failed("read", file, error));
     let (has_certificate, has_key) = (exists(&certificate)?, exists(&key)?);
     if has_certificate && !has_key {
-        let message = format!(
-            "{} exists without {KEY}, and an authority is never replaced; put its key back, or create another authority with --dir",
-            certificate.display()
-        );
-        return Err(Failure::new(Exit::Failed, "tls", message));
+        if !global.json {
+            output::line(&format!(
+                "{} has an authority already, whose {KEY} is elsewhere; nothing has changed. For another authority, give another --dir",
+                dir.display()
+            ))?;
+        }
+        return Ok(Vec::new());
     }
 
     // The key comes first, and the certificate follows from the stored key. So a repetition completes an interrupted run, and two

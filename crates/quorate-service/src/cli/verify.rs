@@ -9,10 +9,11 @@ use quorate_node::fleet::GroupId;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::cli::admin::TIMEOUT;
+use crate::cli::admin::{TIMEOUT, done};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{Global, output};
+use crate::client::ClientError;
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
@@ -113,8 +114,13 @@ pub(super) async fn refill(
     });
     let late = "the refill has not finished within --timeout, and may continue; check it with `verify`";
     let refilled =
-        refilling.await.map_err(|_| Failure::new(Exit::OutcomeUnknown, "outcome_unknown", late))??;
+        refilling.await.map_err(|_| Failure::new(Exit::OutcomeUnknown, "outcome_unknown", late))?;
     progress.erase();
+    let refilled = match refilled {
+        Err(ClientError::Refused(body)) if body.code == "agrees" => return done(global, &body.error),
+        refilled => refilled?,
+    };
+
     if global.json {
         output::json(&refilled)?;
     } else {

@@ -73,6 +73,11 @@ pub(super) async fn refill(
         }
     };
     refilled.map(Json).map_err(|error| match error {
+        // Only the catalog was compared, so a group of this member may still differ.
+        RefillError::Agrees { .. } if group.is_none() && app.hosted.fleet().is_some() => {
+            ApiError::conflict("not_refilled", format!("{error} of its catalog; for a group, add --group"))
+        }
+        RefillError::Agrees { .. } => ApiError::conflict("agrees", error),
         RefillError::Refused { .. } => ApiError::conflict("not_refilled", error),
         _ => ApiError::unknown(error),
     })
