@@ -72,7 +72,8 @@ pub use self::authority::{Authority, AuthorityError, Issued};
 pub use self::clients::{ClientTls, SecureStream, ServerTls};
 pub(crate) use self::expiry::CertificateExpiry;
 pub use self::files::{TlsError, TlsFiles};
-pub use self::formats::FILE_BYTES_MAX;
+#[doc(hidden)]
+pub use self::formats::{FILE_BYTES_MAX, holds_credentials};
 pub(crate) use self::peers::{PeerConnector, PeerTls};
 pub use self::revocation::Revocations;
 use quorate_host::Host;

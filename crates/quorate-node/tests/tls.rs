@@ -451,6 +451,24 @@ async fn a_reload_keeps_a_valid_certificate_if_the_new_one_is_not_valid_now() {
 }
 
 #[tokio::test(crate = "world")]
+async fn https_starts_with_any_dates_and_keeps_a_certificate_whose_authority_is_valid() {
+    let (place, certificates) = (Place::new(), Certificates::new());
+    let (authority, files) = (&certificates.authority, certificates.files(1));
+    on_day(10, || certificates.issue(authority, 1, "main"));
+    let https = ServerTls::open(&files.cert, &files.key).unwrap();
+    let node = place.start(place.builder(1).client_tls(https.clone()).bootstrap()).await;
+    assert!(certificate_alarms(&node).concat().contains("not valid yet"));
+
+    certificates.issue(authority, 1, "main");
+    https.reload().await.unwrap();
+    let own = text_of(&files.cert);
+    for (day, cause) in [(-4000, "has expired"), (10, "not valid before")] {
+        fs::write(&files.cert, own.clone() + &on_day(day, || authority.certificate().unwrap())).unwrap();
+        assert!(https.reload().await.unwrap_err().cause.contains(cause));
+    }
+}
+
+#[tokio::test(crate = "world")]
 async fn the_expiry_includes_the_authority_that_issued_the_certificate() {
     let (place, certificates) = (Place::new(), Certificates::new());
     let issued_on = |day, authority: &Authority| on_day(day, || authority.certificate().unwrap());
@@ -520,7 +538,9 @@ async fn a_revocation_list_keeps_its_entries_and_the_lists_of_other_authorities(
     let foreign = text_of(&other.path("crl"));
     certificates.write("crl", &(text_of(&file) + &foreign));
     let builders = [1, 2, 3].map(|id| certificates.node(&place, id).bootstrap());
-    for name in ["1.pem", "2.pem", "2.pem"] {
+    let other_node = authority.issue(4, "main", &[], 1).unwrap().certificate;
+    certificates.write("4-and-2.pem", &(other_node + &text_of(&certificates.path("2.pem"))));
+    for name in ["1.pem", "4-and-2.pem", "1.pem"] {
         let mut list = authority.revocations(&file).unwrap();
         list.add(name.as_ref(), &fs::read(certificates.path(name)).unwrap()).unwrap();
         certificates.write("crl", &list.sign().unwrap());

@@ -1,7 +1,6 @@
 //! A certificate authority for the nodes of a cluster.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -262,7 +261,8 @@ impl Authority {
 /// Whether a client can match this entry of a certificate. Verifiers ignore a name with a final dot, and a wildcard before one label.
 fn is_host(host: &str) -> bool {
     let name = host.strip_prefix("*.").filter(|rest| rest.contains('.')).unwrap_or(host);
-    host.parse::<IpAddr>().is_ok() || DnsName::try_from(name).is_ok() && !name.ends_with('.')
+    rustls::pki_types::IpAddr::try_from(host).is_ok()
+        || DnsName::try_from(name).is_ok() && !name.ends_with('.')
 }
 
 fn failed(error: rcgen::Error) -> AuthorityError {

@@ -52,17 +52,25 @@ impl std::fmt::Debug for ClientTls {
 pub struct SecureStream<S>(Box<TlsStream<S>>);
 
 impl ServerTls {
-    /// Serves with this certificate, which may be followed by intermediate ones, and its private key.
+    /// Serves with this certificate, which may be followed by intermediate ones, and its private key. A reload never replaces a valid certificate by
+    /// one that is not valid now.
     ///
     /// # Errors
     ///
-    /// If a file cannot be used, or the certificate is not valid now.
+    /// If a file cannot be used.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
         let files: Vec<PathBuf> = vec![cert.to_owned(), key.to_owned()];
         let (cert, key) = (cert.to_owned(), key.to_owned());
-        let make = move |contents: &[Vec<u8>]| {
+        let make = move |contents: &[Vec<u8>], in_use: Option<&Serving>| {
             let content = |index: usize| contents.get(index).map_or(&[][..], Vec::as_slice);
-            let credentials = Credentials::load((&cert, content(0)), (&key, content(1)), &[])?;
+            let credentials = Credentials::load((&cert, content(0)), (&key, content(1)))?;
+            let check =
+                |credentials: &Credentials| credentials.expiry(&[]).chain_and_authority().check(&cert);
+            // A start only raises the alarm. The node can still vote, and it does not know which authorities its clients trust.
+            if in_use.is_some_and(|serving| check(&serving.credentials).is_ok()) {
+                check(&credentials)?;
+            }
+
             let config = ServerConfig::builder_with_details(provider(), Arc::new(super::HostClock))
                 .with_protocol_versions(VERSIONS)
                 .map_err(|error| TlsError::new(&cert, describe(&error)))?
@@ -116,7 +124,7 @@ impl ClientTls {
     /// If the file cannot be used.
     pub fn open(ca: &Path) -> Result<Self, TlsError> {
         let file = ca.to_owned();
-        let make = move |contents: &[Vec<u8>]| {
+        let make = move |contents: &[Vec<u8>], _: Option<&TlsConnector>| {
             let content = contents.first().map_or(&[][..], Vec::as_slice);
             let mut roots = RootCertStore::empty();
             for ca in decode_chain(&file, content)? {

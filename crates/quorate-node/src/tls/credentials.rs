@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use x509_parser::prelude::{ASN1Time, X509Certificate, X509Error, X509Version};
+use x509_parser::prelude::{X509Certificate, X509Error, X509Version};
 
 use super::expiry::{self, CertificateExpiry, ChainLink};
 use super::files::{TlsError, decode_chain, decode_key};
 use super::{algorithms, describe, provider};
 
-/// A chain of certificates that was valid when it was loaded, and its private key.
+/// A chain of certificates, and its private key.
 pub(super) struct Credentials {
     certified: Arc<CertifiedKey>,
     own: ChainLink,
@@ -19,13 +19,10 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Decodes and checks the contents of both files. `trusted` has the authorities of the node, if it knows any.
-    ///
-    /// No error has the present time in it, because each new text is logged.
+    /// Decodes and checks the contents of both files, except for the dates.
     pub(super) fn load(
         (cert_file, cert): (&Path, &[u8]),
         (key_file, key): (&Path, &[u8]),
-        trusted: &[ChainLink],
     ) -> Result<Self, TlsError> {
         let chain = decode_chain(cert_file, cert)?;
         let parsed = parse_all(cert_file, &chain)?;
@@ -36,7 +33,6 @@ impl Credentials {
         let own = ChainLink::new(own);
         let following: Vec<ChainLink> = following.iter().map(ChainLink::new).collect();
         drop(parsed);
-        check_dates(cert_file, CertificateExpiry::of(&own, &following, trusted))?;
 
         let key = decode_key(key_file, key)?;
         let signer = provider().key_provider.load_private_key(key.clone_key());
@@ -91,21 +87,4 @@ fn check_form(own: &X509Certificate<'_>, following: &[X509Certificate<'_>]) -> R
         );
     }
     Ok(())
-}
-
-fn check_dates(file: &Path, expiry: CertificateExpiry) -> Result<(), TlsError> {
-    let date = |seconds: i64| {
-        ASN1Time::from_timestamp(seconds).map_or_else(|_| seconds.to_string(), |time| time.to_string())
-    };
-    let cause = if expiry.is_over() {
-        format!("a certificate in it has expired, on {}; issue a new one", date(expiry.chain.end))
-    } else if expiry::now() < expiry.valid_from {
-        format!(
-            "a certificate in it is not valid before {}; wait, or check the clock",
-            date(expiry.valid_from)
-        )
-    } else {
-        return Ok(());
-    };
-    Err(TlsError::new(file, cause))
 }

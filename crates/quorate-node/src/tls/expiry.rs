@@ -1,7 +1,11 @@
 //! The dates of a certificate, of its intermediate certificates, and of the authority that issued them.
 
+use std::path::Path;
+
 use rustls::pki_types::CertificateDer;
-use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509Error};
+use x509_parser::prelude::{ASN1Time, FromDer as _, ParsedExtension, X509Certificate, X509Error};
+
+use super::files::TlsError;
 
 /// Part of a certificate's lifetime that is left when the alarm begins: a tenth.
 const WARN_BEFORE: i64 = 10;
@@ -16,7 +20,7 @@ pub(crate) struct CertificateExpiry {
     /// Of its authority, if a file of this node has that certificate. Members ignore these dates, but curl and browsers do not.
     pub(super) authority: Option<Lifetime>,
     /// The latest beginning in the chain, in seconds of Unix time.
-    pub(super) valid_from: i64,
+    valid_from: i64,
 }
 
 /// The validity period of one certificate, in seconds of Unix time. It includes both ends.
@@ -71,6 +75,18 @@ impl CertificateExpiry {
         self.chain.is_over()
     }
 
+    /// The period in which members accept the certificate.
+    pub(super) fn chain_validity(self) -> Lifetime {
+        Lifetime { begin: self.valid_from, end: self.chain.end }
+    }
+
+    /// The period in which curl and browsers accept it.
+    pub(super) fn chain_and_authority(self) -> Lifetime {
+        let chain = self.chain_validity();
+        let authority = self.authority.unwrap_or(chain);
+        Lifetime { begin: chain.begin.max(authority.begin), end: chain.end.min(authority.end) }
+    }
+
     /// The alarm about the authority. `whose` names the certificate, such as "HTTPS".
     pub(super) fn authority_alarm(self, whose: &str) -> Option<String> {
         let authority = self.authority.filter(|authority| authority.is_due())?;
@@ -89,6 +105,25 @@ impl Lifetime {
 
     pub(super) fn is_over(self) -> bool {
         now() > self.end
+    }
+
+    pub(super) fn begins_later(self) -> bool {
+        now() < self.begin
+    }
+
+    /// Fails unless the certificates in `file` are valid now. No error has the present time in it, because each new text is logged.
+    pub(super) fn check(self, file: &Path) -> Result<(), TlsError> {
+        let date = |seconds: i64| {
+            ASN1Time::from_timestamp(seconds).map_or_else(|_| seconds.to_string(), |time| time.to_string())
+        };
+        let cause = if self.is_over() {
+            format!("a certificate in it has expired, on {}; issue a new one", date(self.end))
+        } else if self.begins_later() {
+            format!("a certificate in it is not valid before {}; wait, or check the clock", date(self.begin))
+        } else {
+            return Ok(());
+        };
+        Err(TlsError::new(file, cause))
     }
 
     /// Returns whether the operator should replace the certificate.
@@ -134,7 +169,7 @@ impl ChainLink {
     fn issuer_among<'a>(&self, candidates: &'a [Self]) -> Option<&'a Self> {
         let issuers = candidates.iter().filter(|candidate| self.is_issued_by(candidate));
         issuers.max_by_key(|issuer| {
-            (issuer.lifetime.begin <= now() && !issuer.lifetime.is_over(), issuer.lifetime.end)
+            (!issuer.lifetime.begins_later() && !issuer.lifetime.is_over(), issuer.lifetime.end)
         })
     }
 

@@ -42,8 +42,8 @@ impl TlsError {
     }
 }
 
-/// Makes a value from the contents of the files.
-type Make<T> = Box<dyn Fn(&[Vec<u8>]) -> Result<T, TlsError> + Send + Sync>;
+/// Makes a value from the contents of the files. At a reload, it also gets the value that is in use.
+type Make<T> = Box<dyn Fn(&[Vec<u8>], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value made from files. It changes only if the files change and a new value can be made.
 pub(crate) struct Reloaded<T> {
@@ -69,10 +69,10 @@ impl<T> Reloaded<T> {
     /// Reads the files.
     pub(crate) fn open(
         files: Vec<PathBuf>,
-        make: impl Fn(&[Vec<u8>]) -> Result<T, TlsError> + Send + Sync + 'static,
+        make: impl Fn(&[Vec<u8>], Option<&T>) -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Self, TlsError> {
         let contents = read(&files)?;
-        let (value, now) = (Arc::new(make(&contents)?), Instant::now());
+        let (value, now) = (Arc::new(make(&contents, None)?), Instant::now());
         let made = Made { value, contents, problem: None, changed_at: now, read_at: now };
         Ok(Self { files, make: Box::new(make), made: Mutex::new(made), reading: Mutex::default() })
     }
@@ -98,6 +98,11 @@ impl<T> Reloaded<T> {
         }
         if problem.is_some() {
             return problem;
+        }
+        if expiry.chain_and_authority().begins_later() {
+            return Some(format!(
+                "the {whose} certificate or its authority is not valid yet; wait, or check the clock"
+            ));
         }
         let of_chain = expiry.chain.is_due().then(|| {
             format!("the {whose} certificate expires in {} days; issue a new one", expiry.chain.days_left())
@@ -141,7 +146,7 @@ impl<T> Reloaded<T> {
             if self.made.lock().contents == contents {
                 return Ok(None);
             }
-            Ok(Some(((self.make)(&contents)?, contents)))
+            Ok(Some(((self.make)(&contents, Some(&self.current()))?, contents)))
         });
         let mut current = self.made.lock();
         match made {

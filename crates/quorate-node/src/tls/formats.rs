@@ -81,6 +81,20 @@ pub(super) fn key(content: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     first.and_then(|der| der.try_into().ok()).ok_or_else(|| "the private key is damaged".to_owned())
 }
 
+/// Whether a file holds a key, a certificate or a revocation list, in PEM or DER. A dump or a backup with such a value does not count.
+pub fn holds_credentials(content: &[u8]) -> bool {
+    if let Some(parts) = der_parts(content) {
+        return parts.iter().any(|(kind, _)| *kind != UNKNOWN);
+    }
+
+    // In a dump, no line begins with a value. A backup is no text.
+    let begins_section = |line: &str| {
+        let label = line.trim().strip_prefix(BEGIN).and_then(|rest| rest.strip_suffix(HYPHENS));
+        label.is_some_and(|label| PartKind::of_label(label) != UNKNOWN)
+    };
+    text(content).is_ok_and(|text| text.lines().any(begins_section))
+}
+
 fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: PartKind) -> Result<Vec<T>, String> {
     let parts = match der_parts(content) {
         Some(parts) => parts,
@@ -274,6 +288,16 @@ mod tests {
                 assert_eq!(decode::<Vec<u8>>(&file, kind).as_ref(), Ok(&der), "{kind:?}, file {number}");
             }
         }
+    }
+
+    #[test]
+    fn credentials_are_recognized_but_not_as_values() {
+        for pem in issued() {
+            assert!(holds_credentials(pem.as_bytes()) && holds_credentials(&der_of(&pem).concat()));
+            assert!(!holds_credentials(serde_json::json!({ "text": pem }).to_string().as_bytes()));
+            assert!(!holds_credentials(format!("QRTSNAP\n\0\n{pem}").as_bytes()));
+        }
+        assert!(!holds_credentials(b"") && !holds_credentials(b"0\n"));
     }
 
     #[test]

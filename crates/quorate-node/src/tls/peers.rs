@@ -49,7 +49,7 @@ impl PeerTls {
         let paths = [&files.cert, &files.key, &files.ca].into_iter().chain(&files.crl);
         let paths: Vec<PathBuf> = paths.cloned().collect();
         let files = files.clone();
-        Reloaded::open(paths, move |contents| Configs::new(id, &files, contents)).map(Self).map(Arc::new)
+        Reloaded::open(paths, move |contents, _| Configs::new(id, &files, contents)).map(Self).map(Arc::new)
     }
 
     /// Reads the files again. Returns whether the certificates changed.
@@ -144,8 +144,8 @@ impl Configs {
         let trusted = decode_chain(&files.ca, content(2))?;
         let authorities: Arc<[ChainLink]> =
             parse_all(&files.ca, &trusted)?.iter().map(ChainLink::new).collect();
-        let credentials =
-            Credentials::load((&files.cert, content(0)), (&files.key, content(1)), &authorities)?;
+        let credentials = Credentials::load((&files.cert, content(0)), (&files.key, content(1)))?;
+        credentials.expiry(&authorities).chain_validity().check(&files.cert)?;
         let mut roots = RootCertStore::empty();
         for ca in trusted {
             roots.add(ca).map_err(|error| TlsError::new(&files.ca, error))?;

@@ -51,24 +51,24 @@ impl<'a> Revocations<'a> {
         Ok(())
     }
 
-    /// Adds the first certificate in `content`, in PEM or DER, unless it is revoked already. Errors name `file`.
+    /// Adds the certificates of nodes in `content`, in PEM or DER, unless they are revoked already. Errors name `file`.
     ///
     /// # Errors
     ///
-    /// If there is no certificate, or another authority has issued it: the entry would have no effect.
+    /// If there is no such certificate, or another authority has issued one: the entry would have no effect.
     pub fn add(&mut self, file: &Path, content: &[u8]) -> Result<(), TlsError> {
         let chain = decode_chain(file, content)?;
-        // The other certificates are the issuers of the first one.
-        for certificate in parse_all(file, &chain)?.iter().take(1) {
-            if !self.authority.has_name(certificate.issuer()) {
-                return Err(TlsError::new(file, "another authority has issued it; revoke it with that one"));
-            }
-            if certificate.is_ca() {
-                return Err(TlsError::new(
-                    file,
-                    "it is the certificate of the authority; give that of a node",
-                ));
-            }
+        let mut certificates = parse_all(file, &chain)?;
+        // The file of a node may have its issuers too.
+        certificates.retain(|certificate| !certificate.is_ca());
+        if certificates.is_empty() {
+            return Err(TlsError::new(file, "it is the certificate of an authority; give that of a node"));
+        }
+        if !certificates.iter().all(|certificate| self.authority.has_name(certificate.issuer())) {
+            return Err(TlsError::new(file, "another authority has issued it; revoke it with that one"));
+        }
+
+        for certificate in certificates {
             self.revoked.entry(certificate.serial.to_bytes_be()).or_insert_with(expiry::now);
         }
         Ok(())

@@ -145,3 +145,17 @@ async fn members_without_certificates_are_served_on_this_machine_only() {
     server.start();
     server.status().await;
 }
+
+#[tokio::test]
+async fn revocations_at_the_same_time_are_all_in_the_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().to_str().unwrap();
+    run(&["tls", "init", "--dir", tls]).await;
+    run(&["tls", "issue", "1", "2", "3", "--dir", tls]).await;
+    let revoke = async |id: u64| run(&["tls", "revoke", &format!("{tls}/node-{id}.pem"), "--dir", tls]).await;
+    tokio::join!(revoke(1), revoke(2), revoke(3));
+
+    for server in &mut start(dir.path(), dir.path()) {
+        assert_eq!(server.ended().await, Some(1), "node {} starts with a revoked certificate", server.id);
+    }
+}

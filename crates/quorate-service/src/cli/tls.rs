@@ -128,10 +128,19 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
 fn issue(global: &Global, args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
     let dir = &args.directory.dir;
     let authority = Authority::open(&dir.join(KEY))?;
+    let hosts = entries(&args.host);
+    if hosts.is_empty() {
+        return Err(Failure::new(
+            Exit::Usage,
+            "tls",
+            "--host is empty; check the variable that it comes from",
+        ));
+    }
+
     let mut verified = Vec::new();
     let mut authority_days = None;
     for id in &args.ids {
-        let issued = authority.issue(*id, &args.cluster, &entries(&args.host), args.days)?;
+        let issued = authority.issue(*id, &args.cluster, &hosts, args.days)?;
         authority_days = verify(&issued, *id, dir)?;
         verified.push((id, issued));
     }
@@ -145,8 +154,7 @@ fn issue(global: &Global, args: &IssueArgs) -> Result<Vec<PathBuf>, Failure> {
     }
     if let Some(days) = authority_days.filter(|_| !global.json) {
         output::note(&format!(
-            "warning: the authority has {days} days left, fewer than these certificates; after that, curl and browsers reject them: \
-             replace the CA"
+            "warning: the authority has {days} days left, fewer than these certificates; after that, curl and browsers reject them"
         ));
     }
     Ok(written)
@@ -166,6 +174,10 @@ fn verify(issued: &Issued, id: u64, dir: &Path) -> Result<Option<u64>, Failure> 
 fn revoke(args: &RevokeArgs) -> Result<Vec<PathBuf>, Failure> {
     let dir = &args.directory.dir;
     let authority = Authority::open(&dir.join(KEY))?;
+    // Of two runs at once, the second would write a list without the entries of the first.
+    let folder = fs::File::open(dir).map_err(|error| failed("open", dir, error))?;
+    folder.native().map_or(Ok(()), std::fs::File::lock).map_err(|error| failed("lock", dir, error))?;
+
     let file = dir.join("crl.pem");
     let mut list = authority.revocations(&file).map_err(|error| {
         Failure::from(error)
@@ -175,7 +187,6 @@ fn revoke(args: &RevokeArgs) -> Result<Vec<PathBuf>, Failure> {
         let input = InputFile::open(certificate)?;
         let name = input.name().to_owned();
         let mut content = Vec::new();
-        // Only the first certificate counts, so the rest of a longer file is not needed.
         input.take(FILE_BYTES_MAX).read_to_end(&mut content).map_err(|error| failed("read", &name, error))?;
         list.add(&name, &content).map_err(|error| Failure::new(Exit::Usage, "tls", error))?;
     }
