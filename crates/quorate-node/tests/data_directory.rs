@@ -163,6 +163,10 @@ async fn the_same_restore_has_the_same_result_until_its_node_has_run() {
     assert_eq!(restore(&file, &dir, 2, Words::default()).unwrap(), first);
     assert!(is_refused(&file, 3) && is_refused(&backup(&other).await, 2));
 
+    hold_timers(&dir).unwrap();
+    restore(&file, &dir, 2, Words::default()).unwrap();
+    assert!(!fs::exists(dir.join("timers-held")));
+
     place.restart(2).await.shutdown().await;
     assert!(is_refused(&file, 2));
 
@@ -170,6 +174,23 @@ async fn the_same_restore_has_the_same_result_until_its_node_has_run() {
     let (file, dir) = (backup_on_disk(&disk).await, disk.dir(2));
     let first = restore_on_disk(&file, &dir, 2, open_book).unwrap();
     assert_eq!(restore_on_disk(&file, &dir, 2, open_book).unwrap(), first);
+    fs::remove_dir_all(dir.join("log")).unwrap();
+    restore_on_disk(&file, &dir, 2, open_book).unwrap_err();
+}
+
+#[tokio::test(crate = "world")]
+async fn a_repeated_restore_keeps_a_disk_that_was_mounted_since_the_interruption() {
+    let place = Place::new();
+    let (file, dir) = (backup(&place).await, place.dir(2));
+    restore(&file, &dir, 2, Words::default()).unwrap();
+    fs::rename(dir.join("identity"), dir.join("identity.unfinished")).unwrap();
+    world::machine().mount(dir.join("log")).unwrap();
+    fs::write(dir.join("log/vote.0"), "of another node").unwrap();
+
+    let before = paths(&dir);
+    let refusal = restore(&file, &dir, 2, Words::default()).map_err(start_error);
+    assert!(matches!(refusal, Err(StartError::HoldsData { found: "log", .. })), "{refusal:?}");
+    assert_eq!(paths(&dir), before);
 }
 
 #[test]

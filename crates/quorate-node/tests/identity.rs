@@ -295,8 +295,7 @@ async fn a_cluster_is_created_with_a_state() {
     }
     assert!(one.status().applied > Some(703), "{:?}", one.status());
 
-    fs::write(created.join("file"), "").unwrap();
-    let error = create_cluster(&created, &members, begin, 700).unwrap_err();
+    let error = create_cluster(place.dir(1), &members, begin, 700).unwrap_err();
     assert!(error.to_string().contains("give another directory"), "{error}");
 }
 

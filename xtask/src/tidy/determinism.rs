@@ -140,6 +140,8 @@ const ON_HOST: Ban = Ban {
     exceptions: &[
         // Checks the storage engine of an application, which has real files.
         ("crates/quorate-node/src/storage/disk_state_check.rs", ALL),
+        // The standard input of a child process, which only a real machine has.
+        ("crates/quorate-node/src/storage/backup_location.rs", &["std::fs::File"]),
         // The tree on a real disk, which `flat.rs` replaces.
         ("crates/quorate-tables/src/engine/damage.rs", ALL),
         ("crates/quorate-tables/src/engine/files.rs", ALL),

@@ -522,7 +522,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let (dir, other, _) = survivors(place.path());
         let before = inspect(&dir).unwrap();
-        for part in ["log", "snapshots"] {
+        for part in ["snapshots", "log"] {
             // No folder can be created here.
             let obstacle = dir.join(part).join("next");
             fs::write(&obstacle, "").unwrap();

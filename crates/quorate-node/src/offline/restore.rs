@@ -16,6 +16,7 @@ use quorate::{LogId as RawLogId, Membership};
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::time::Time;
+use crate::offline::inspect::inspect;
 use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
@@ -33,6 +34,7 @@ use crate::storage::backup_file::{
 };
 use crate::storage::backup_location::BackupLocation;
 use crate::storage::folders::{LOG, SNAPSHOTS};
+use crate::storage::held_timers;
 use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::new_directory::{self, NewDirectory};
@@ -101,7 +103,7 @@ pub fn restore<S: StateMachine>(
     let commands = restored_commands(file.name(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let record = RestoreRecord::new(id, "in memory", &info, &meta);
-    if let Some(cluster_id) = record.earlier(dir)? {
+    if let Some(cluster_id) = earlier(&record, dir)? {
         return Ok((cluster_id, info));
     }
 
@@ -122,6 +124,15 @@ pub fn restore<S: StateMachine>(
         record_restored(dir, info.cluster_id).map_err(failed)
     })?;
     Ok((cluster_id, info))
+}
+
+/// The cluster that the same restore has created in `dir`. The directory is then as that restore has left it.
+fn earlier(record: &RestoreRecord, dir: &Path) -> Result<Option<ClusterId>, StartError> {
+    let Some(cluster_id) = record.cluster_in(dir)? else { return Ok(None) };
+    // Files may have been removed or damaged since.
+    inspect(dir)?;
+    held_timers::release(dir).map_err(|error| StartError::io("write", dir, &error))?;
+    Ok(Some(cluster_id))
 }
 
 /// Reads the state in a backup, or in a snapshot from a data directory. `machine` is the state before any command.
@@ -213,7 +224,7 @@ fn restore_state(
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;
     let record = RestoreRecord::new(id, "on disk", &info, &meta);
-    if let Some(cluster_id) = record.earlier(dir)? {
+    if let Some(cluster_id) = earlier(&record, dir)? {
         return Ok((cluster_id, info));
     }
 

@@ -303,6 +303,22 @@ pub(crate) fn contents(dir: &Path) -> Result<Contents, StartError> {
     read().map_err(|error: io::Error| StartError::io("read", dir, &error))
 }
 
+/// The first folder with data that is a link or a mount point.
+pub(crate) fn data_elsewhere(dir: &Path) -> Result<Option<&'static str>, StartError> {
+    let find = || {
+        let device = fs::metadata(dir)?.device;
+        for name in DATA_FOLDERS {
+            let folder = dir.join(name);
+            let Some(found) = if_present(fs::symlink_metadata(&folder))? else { continue };
+            if (!found.is_dir || found.device != device) && !data_in(&folder)?.is_empty() {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    };
+    find().map_err(|error: io::Error| StartError::io("read", dir, &error))
+}
+
 /// Removes durably what [`contents`] counts as data, except the identity. The folders stay, because they may be mount points or links.
 pub(crate) fn remove_data(dir: &Path) -> io::Result<()> {
     for folder in DATA_FOLDERS.map(|name| dir.join(name)).into_iter().filter(|folder| fs::is_dir(folder)) {

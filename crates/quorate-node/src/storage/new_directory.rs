@@ -9,7 +9,7 @@
 //! 3. One rename gives the identity its name, and so removes the marker.
 //!
 //! Clearing removes only what [`folders`] counts as data. Step 1 has found none of that, so it is all the work of step 2. Other files stay,
-//! such as the backup that is being restored.
+//! such as the backup that is being restored. A link or a mount point may lead to other data by then, so only the call that has filled it clears it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -69,9 +69,15 @@ pub(crate) fn create(
 
 /// Fails if a directory belongs to another user, or holds data. Changes nothing. Blocks.
 pub(crate) fn check_free(dir: &Path) -> Result<(), StartError> {
-    ownership::check(dir)?;
+    // Root must not create a directory in the folder of a service either.
+    ownership::check(dir.ancestors().find(|folder| fs::is_dir(folder)).unwrap_or(Path::new(".")))?;
     let found = match folders::contents(dir)? {
-        Contents::Empty | Contents::Unfinished => return Ok(()),
+        Contents::Empty => return Ok(()),
+        // A disk may have been mounted since the interruption, with the last copy of a node's log.
+        Contents::Unfinished => match folders::data_elsewhere(dir)? {
+            Some(name) => name,
+            None => return Ok(()),
+        },
         Contents::Node => IDENTITY,
         Contents::Orphaned(name) => name,
     };

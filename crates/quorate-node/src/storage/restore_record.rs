@@ -33,7 +33,7 @@ impl RestoreRecord {
     }
 
     /// The cluster that the same restore has created in `dir`, unless the directory was opened since. Blocks.
-    pub(crate) fn earlier(&self, dir: &Path) -> Result<Option<ClusterId>, StartError> {
+    pub(crate) fn cluster_in(&self, dir: &Path) -> Result<Option<ClusterId>, StartError> {
         ownership::check(dir)?;
         if !read_text(&dir.join(FILE)).is_ok_and(|stored| stored == self.0) {
             return Ok(None);

@@ -462,3 +462,20 @@ async fn a_group_with_a_hanging_disk_is_not_replaced_even_over_its_quota() {
         assert!(result.unwrap_err().to_string().contains("is unchanged"));
     }
 }
+
+#[tokio::test(crate = "world")]
+async fn a_group_is_neither_replaced_nor_held_before_cluster_version_6() {
+    let place = Place::new();
+    let [one] = fleets_with(&place, fleet::Limits::default(), |builder| builder.hold_cluster_version()).await;
+    create(&one, 1, &[1]).await;
+    write(&one, 1, "saved").await;
+    one.backup_to(place.path("backup")).await.unwrap();
+    write(&one, 1, "later").await;
+
+    let only = || fleet::RestoreOptions::default().only([1]);
+    for options in [only().replace(), only().under_id(2).hold_timers()] {
+        let error = one.restore_with(place.path("backup"), options).await.unwrap_err();
+        assert!(error.to_string().contains("from cluster version 6"), "{error}");
+    }
+    assert_eq!(lines(&one, 1).await.len(), 2);
+}

@@ -300,7 +300,7 @@ impl StartError {
         let way_out = match error.kind() {
             io::ErrorKind::ReadOnlyFilesystem => "; mount it for writing, or give another directory",
             io::ErrorKind::PermissionDenied => {
-                "; let the user who runs the node write to it, or give another directory"
+                "; let the user who runs the node write to it, for example with `chown -R` on the directory, or give another directory"
             }
             io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => "; give another directory",
             _ => "",

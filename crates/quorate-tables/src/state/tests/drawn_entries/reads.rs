@@ -97,7 +97,8 @@ fn check_selection<M: Release>(
 ) {
     let mut found = Vec::<serde_json::Value>::new();
     let mut next = Some(TablePosition { table: name.to_owned(), cursor: None });
-    while let Some(from) = next.filter(|_| found.len() <= expected.len()) {
+    while let Some(from) = next {
+        assert!(found.len() <= expected.len(), "{keys:?} of {name} has too many rows");
         let query = TableQuery::Rows { from, keys: keys.clone(), limit: random.random_range(2..10) };
         let answer = tables.read_tables(query).unwrap().unwrap();
         found.extend(answer.rows.iter().map(|line| line.parse::<serde_json::Value>().unwrap()));
