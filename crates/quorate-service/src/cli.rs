@@ -83,7 +83,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
     #[arg(help_heading = REQUESTS, display_order = 803)]
     timeout: Option<u64>,
-    /// Print results and errors as JSON, and no notes or warnings
+    /// Print results and errors as JSON
     #[arg(long, global = true, display_order = 804)]
     pub json: bool,
 }
@@ -123,7 +123,7 @@ pub enum Command {
     /// Create certificates, with which members prove who they are
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Show what stopped nodes hold, to find the newest log after the loss of a quorum; only reads
+    /// Read what stopped nodes hold, to find the newest log after the loss of a quorum
     Inspect(recover::InspectArgs),
     /// Make a stopped node the only member of a new cluster, after the loss of a quorum
     Recover(recover::RecoverArgs),

@@ -129,9 +129,9 @@ pub mod cli {
     pub use crate::cli::admin::promote_when_ready;
     pub use crate::cli::dump_output::{DUMP_FORMAT, DumpOutput};
     pub use crate::cli::exit::Exit;
-    pub use crate::cli::files::{OutputFile, no_copy};
+    pub use crate::cli::files::OutputFile;
     pub use crate::cli::help::TOOL;
-    pub use crate::cli::input_file::{InputError, InputFile, RereadableInput};
+    pub use crate::cli::input_file::{InputError, InputFile, RereadableInput, no_copy};
     pub use crate::cli::progress::{INTERVAL as PROGRESS_INTERVAL, ProgressLine};
     #[cfg(feature = "testing")]
     pub use crate::cli::simulated;

@@ -19,9 +19,9 @@ pub enum PathError {
     /// It is empty.
     #[error("the path is empty; check the variable that it comes from")]
     Empty,
-    /// It begins with a scheme, such as `s3://`.
+    /// It begins with a scheme or a remote, such as `s3://` or `store:`.
     #[error(
-        "this is a URL, and not a path on this machine; give a local path, or use a program such as rclone for the transfer"
+        "this is a URL or a remote, and not a path on this machine; use a program such as rclone for the transfer, or begin a local path with ./"
     )]
     Url,
     /// It holds `$NAME`, `${NAME}` or `$(NAME)`, and nothing has that name.
@@ -86,12 +86,16 @@ pub fn unchecked_paths(command: &clap::Command) -> Vec<String> {
     own.chain(below).map(|argument| format!("{} {argument}", command.get_name())).collect()
 }
 
+/// Whether the first part of a text names a scheme or another machine: `s3://bucket`, rclone's `store:bucket`, or `user@host:file`.
 fn is_url(text: &str) -> bool {
-    let is_scheme = |scheme: &str| {
-        scheme.starts_with(|first: char| first.is_ascii_alphabetic())
-            && scheme.chars().all(|next| next.is_ascii_alphanumeric() || "+-.".contains(next))
-    };
-    text.trim_start().split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))
+    let first = text.split('/').next().unwrap_or_default();
+    let Some((before, after)) = first.split_once(':') else { return false };
+
+    // The names of backups often have a time of day.
+    let are_digits =
+        |pair: Option<&str>| pair.is_some_and(|pair| pair.bytes().all(|byte| byte.is_ascii_digit()));
+    let hours = before.get(before.len().saturating_sub(2)..);
+    !(are_digits(hours) && are_digits(after.get(..2)))
 }
 
 fn has_variable(name: &str) -> bool {
@@ -119,6 +123,9 @@ mod tests {
             (" ", PathError::Empty),
             ("-", PathError::Stream),
             ("s3://bucket/backups", PathError::Url),
+            ("store:bucket/2027", PathError::Url),
+            ("s3:2027", PathError::Url),
+            ("user@host:", PathError::Url),
             ("git+ssh://host/file", PathError::Url),
             ("${STATE_DIRECTORY}/node", PathError::Variable),
             ("/backups/$(date +%F).backup", PathError::Variable),
@@ -126,7 +133,17 @@ mod tests {
         ] {
             assert_eq!(check(Path::new(text)), Err(error), "{text}");
         }
-        for text in ["./-", "./s3://bucket", "a:b", "/mnt/c$/backups", "costs-5$", "$1", "a~"] {
+        for text in [
+            "./-",
+            "./s3://bucket",
+            "./a:b",
+            "x/a:b",
+            "day-2027-01-10T03:00",
+            "/share/c$/backups",
+            "costs-5$",
+            "$1",
+            "a~",
+        ] {
             assert_eq!(check(Path::new(text)), Ok(text.into()));
         }
     }

@@ -27,7 +27,7 @@ const LENGTH_MIN: usize = 32;
 const LENGTH_MAX: usize = 1024;
 
 /// Maximum number of bytes to read from a file.
-const FILE_BYTES_MAX: u64 = 64 * 1024;
+pub(crate) const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// An access token. Its `Debug` output shows only the id.
 #[derive(Clone, PartialEq, Eq)]

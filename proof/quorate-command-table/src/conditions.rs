@@ -23,19 +23,23 @@ pub(crate) const NEW_FILE: &[Condition] = conditions![full_disk, killed, read_on
 /// The operator names that file.
 pub(crate) const NAMED_OUTPUT: &[Condition] =
     conditions![new_file_is_private, missing_folder, protected_files];
-pub(crate) const REPLACES: &[Condition] = conditions![mode_is_kept, owner_is_kept, file_of_other_user];
+pub(crate) const REPLACES: &[Condition] =
+    conditions![mode_is_kept, owner_is_kept, file_of_other_user, foreign_group, shared_folder];
 pub(crate) const STREAMED_OUTPUT: &[Condition] =
     conditions![to_stdout, to_named_pipe, full_stdout, closed_reader];
 pub(crate) const OWN_INPUT: &[Condition] = conditions![own_input];
 pub(crate) const PRINTS: &[Condition] = conditions![full_stdout, closed_reader];
 
 pub(crate) const INPUT: &[Condition] = conditions![from_file, from_redirection, from_pipe, from_named_pipe];
+/// The output of the command depends only on its input.
+pub(crate) const SAME_OUTPUT: &[Condition] = conditions![same_output_from_pipe];
 pub(crate) const MISSING: &[Condition] = conditions![missing_path];
 /// The command needs a copy of a pipe.
 pub(crate) const COPIED_INPUT: &[Condition] = conditions![copy_fails_or_is_killed, second_stdin];
 pub(crate) const BACKUP_INPUT: &[Condition] = conditions![cut_backup, wrapped_backup, token_as_name];
 
-pub(crate) const FILLS_DIRECTORY: &[Condition] = conditions![full_disk, prepared_directory];
+pub(crate) const FILLS_DIRECTORY: &[Condition] =
+    conditions![full_disk, prepared_directory, missing_in_folder_of_other_user];
 pub(crate) const CHANGES_DIRECTORY: &[Condition] = conditions![repeated_after_full_disk, repeated_after_kill];
 pub(crate) const OWNED_DIRECTORY: &[Condition] = conditions![directory_of_other_user, read_only_directory];
 pub(crate) const ONLY_READS: &[Condition] = conditions![reads_as_other_user, reads_read_only_directory];
@@ -134,6 +138,26 @@ fn file_of_other_user(case: &Case) {
     }
 }
 
+fn foreign_group(case: &Case) {
+    if case.setting.is_root {
+        with_old_file(case);
+        case.tool(&["chgrp", "0", case.path()]);
+        case.tool(&["chmod", "640", case.path()]);
+        changes_nothing(case, || case.run().fails("chgrp"));
+        case.tool(&["chmod", "600", case.path()]);
+        case.run().succeeds();
+    }
+}
+
+fn shared_folder(case: &Case) {
+    if case.setting.is_root && case.path() == OUT {
+        with_old_file(case);
+        case.tool(&["chown", "0:0", "."]);
+        case.tool(&["chmod", "1777", "."]);
+        changes_nothing(case, || case.run().by_root().fails("all users can write"));
+    }
+}
+
 fn to_stdout(case: &Case) {
     changes_nothing(case, || assert!(!case.run().with_path("-").succeeds().0.stdout.is_empty()));
 }
@@ -179,6 +203,12 @@ fn piped<'a>(case: &'a Case) -> Run<'a> {
 fn from_pipe(case: &Case) {
     piped(case).succeeds();
     assert_eq!(fs::read_dir(case.at("tmp")).unwrap().count(), 0);
+}
+
+fn same_output_from_pipe(case: &Case) {
+    let expected = case.run().succeeds().0.stdout;
+    assert!(!expected.is_empty());
+    assert_eq!(piped(case).succeeds().0.stdout, expected);
 }
 
 fn from_named_pipe(case: &Case) {
@@ -237,6 +267,12 @@ fn prepared_directory(case: &Case) {
     case.tool(&["chmod", "a-w", ".", "tmp"]);
     case.run().with_path("link").succeeds();
     assert!(case.at("volume/identity").exists() && case.at("link").is_symlink());
+}
+
+fn missing_in_folder_of_other_user(case: &Case) {
+    if case.setting.is_root {
+        changes_nothing(case, || case.run().by_root().fails("sudo -u"));
+    }
 }
 
 fn repeated_after_full_disk(case: &Case) {

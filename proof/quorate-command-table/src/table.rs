@@ -4,7 +4,7 @@ use crate::Kind::{self, Fleet, Server, Tables};
 use crate::conditions::{
     BACKUP_INPUT, CHANGES_DIRECTORY, COPIED_INPUT, CREATED_ONCE, Condition, FILLS_DIRECTORY, INPUT, MISSING,
     NAMED_OUTPUT, NEW_FILE, ONLY_READS, OUT, OWN_INPUT, OWNED_DIRECTORY, PRINTS, REPEATED, REPLACES,
-    STREAMED_OUTPUT,
+    SAME_OUTPUT, STREAMED_OUTPUT,
 };
 
 /// A command.
@@ -36,6 +36,7 @@ pub(crate) const TABLE: &[Row] = &[
     row(&[Fleet], "group recover --to {}", OUT, &[NEW_FILE, NAMED_OUTPUT, CREATED_ONCE]),
     // Input.
     row(ALL, "dump --from {}", "../backup", BACKUP),
+    row(ALL, "dump --from {}", "../backup", &[SAME_OUTPUT]),
     row(
         ONE_GROUP,
         "restore --from {} --data data",
@@ -45,7 +46,7 @@ pub(crate) const TABLE: &[Row] = &[
     row(ONE_GROUP, "replay --data stopped --from-backup {}", "../backup", BACKUP),
     row(&[Fleet], "group restore --from {}", "../backup", BACKUP),
     row(&[Fleet], "group import --from {}", "../backup", &[MISSING]),
-    row(&[Server], "load {}", "../dump", &[INPUT, MISSING, COPIED_INPUT, REPEATED]),
+    row(&[Server], "load {}", "../dump", &[INPUT, SAME_OUTPUT, MISSING, COPIED_INPUT, REPEATED]),
     row(&[Server], "transaction {}", "../transaction", &[INPUT, MISSING, REPEATED]),
     row(ALL, "status --token-file {}", "../token", &[INPUT, MISSING]),
     row(ALL, "tls revoke {} --dir tls", "../tls/node-2.pem", &[INPUT, MISSING]),

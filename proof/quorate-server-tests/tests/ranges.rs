@@ -73,17 +73,6 @@ fn stalled_readers_hold_up_no_write_and_no_short_range_and_lose_their_places() {
 }
 
 #[test]
-fn a_stream_ends_when_it_keeps_too_many_old_values() {
-    let cluster = Cluster::of(&["--memory-mib 256"]);
-    fill(&cluster, 30);
-    let mut stream = open(&cluster, &cluster.client).unwrap();
-    cluster.ok(1, "delete --prefix k/", "30 keys");
-    cluster.pass(Duration::from_secs(1));
-    let error = rest(&cluster, &mut stream).unwrap_err().to_string();
-    assert!(error.contains("take too much memory"), "{error}");
-}
-
-#[test]
 fn a_listing_that_loses_its_server_fails() {
     let cluster = Cluster::of(&[""]);
     fill(&cluster, 8);

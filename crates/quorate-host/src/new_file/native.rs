@@ -13,6 +13,9 @@ use crate::fs::File;
 /// The bits of a mode that say who may read, write and execute.
 const PERMISSIONS: u32 = 0o777;
 
+/// The bits of a folder such as `/tmp`: all users can write to it, and remove only their own files.
+const SHARED_FOLDER: u32 = 0o1002;
+
 /// `None` if the host or the file system has no files without a name.
 #[cfg(target_os = "linux")]
 pub(super) fn create_unnamed(dir: &Path, mode: u32) -> io::Result<Option<File>> {
@@ -58,13 +61,28 @@ pub(super) fn keep_owner(file: &File, replaced: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    fchown(file, user, group).map_err(|error| {
-        let (user, group) = (old.uid(), old.gid());
-        io::Error::other(format!(
-            "the new file cannot get the owner of the old one, user {user} and group {group} ({error}); run this as that user or as \
-             root, or remove the old file"
-        ))
-    })
+    // Any user can create the name there in advance, and would then get the content.
+    let folder = fs::metadata(crate::fs::parent(replaced))?;
+    if user.is_some_and(|user| user != folder.uid()) && folder.mode() & SHARED_FOLDER == SHARED_FOLDER {
+        let cause = format!(
+            "it belongs to user {}, in a folder to which all users can write; remove it, or give a file in another folder",
+            old.uid()
+        );
+        return Err(io::Error::other(cause));
+    }
+
+    let Err(error) = fchown(file, user, group) else { return Ok(()) };
+    let remedy = match user {
+        Some(_) => "run this as that user or as root",
+        // After `chown USER`, a file keeps the group of root. That matters only if the group has other rights than all users.
+        None if old.mode() >> 3 & 0o7 == old.mode() & 0o7 => return Ok(()),
+        None => "change its group with `chgrp`",
+    };
+    Err(io::Error::other(format!(
+        "the new file cannot get the owner of the old one, user {} and group {} ({error}); {remedy}, or remove the old file",
+        old.uid(),
+        old.gid()
+    )))
 }
 
 /// Gives a file the permissions of the one that it will replace, if there is one.

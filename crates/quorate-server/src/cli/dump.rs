@@ -96,6 +96,14 @@ pub(crate) async fn load(global: &ServerGlobal, args: LoadArgs) -> Result<(), Fa
     line.step("checking the file");
     let CheckedDump { count, first_key } = check(&input).map_err(|error| unusable(&name, error))?;
 
+    if count == 0 {
+        line.erase();
+        output::note(&format!(
+            "warning: {} holds no key; check that the command which wrote it has succeeded",
+            name.display()
+        ));
+    }
+
     let client = global.client(TIMEOUT);
     line.step("waiting for the cluster");
     client.learn_members().await?;

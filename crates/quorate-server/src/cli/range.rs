@@ -76,7 +76,7 @@ pub(crate) async fn range(global: &ServerGlobal, args: RangeArgs) -> Result<(), 
     let remainder = received.map_err(|failure| failure.with_note("the listing is incomplete"))?;
     if let Some(backlog) = remainder.backlog {
         for found in serde_json::Deserializer::from_reader(BufReader::new(backlog)).into_iter() {
-            print(found.map_err(|error| no_copy(&error.into()))?)?;
+            print(found.map_err(|error| no_copy(error.into()))?)?;
         }
     }
     if let Some(key) = remainder.next_key {
@@ -100,16 +100,16 @@ async fn receive(mut stream: RangeStream, output: mpsc::Sender<Vec<KeyInfo>>) ->
 
 /// Writes a part and all that follow to a private file without a name.
 async fn save_rest(first: Vec<KeyInfo>, stream: &mut RangeStream) -> Result<File, Failure> {
-    let mut file = BufWriter::new(tempfile::tempfile().map_err(|error| no_copy(&error))?);
+    let mut file = BufWriter::new(tempfile::tempfile().map_err(no_copy)?);
     let mut next = Some(first);
     while let Some(part) = next {
         let written = part.iter().try_for_each(|found| serde_json::to_writer(&mut file, found));
-        written.map_err(|error| no_copy(&error.into()))?;
+        written.map_err(|error| no_copy(error.into()))?;
         next = stream.next().await?;
     }
 
     let file = file.into_inner().map_err(io::IntoInnerError::into_error);
-    file.and_then(|mut file| file.rewind().map(|()| file)).map_err(|error| no_copy(&error))
+    Ok(file.and_then(|mut file| file.rewind().map(|()| file)).map_err(no_copy)?)
 }
 
 /// The approximate size of a pair in the response, in bytes.

@@ -220,6 +220,15 @@ async fn a_repeated_command_leaves_no_further_token() {
         created.push(as_admin(&create).await);
     }
     assert_eq!(created[0], created[1]);
+    assert!(
+        as_admin(&["token", "create", "--role", "admin", "--to", &admin])
+            .await
+            .contains("nothing has changed")
+    );
+    let variables = dir.path().join("app.env").to_str().unwrap().to_owned();
+    std::fs::write(&variables, "DATABASE=shop\nQUORATE_TOKEN=old\n").unwrap();
+    let args = ["token", "create", "--role", "read", "--to", &variables, "--token-file", &admin];
+    assert!(server.fails(2, &args).await.contains("more than a token"));
     assert_eq!(as_admin(&["token", "list"]).await.lines().count(), 3, "a heading and two tokens");
 
     let id = created[0].split('"').nth(3).unwrap();

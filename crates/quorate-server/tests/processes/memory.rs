@@ -1,7 +1,10 @@
 //! A state that fills its share of the memory. The kernel's peak for each process must stay below the limit.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_node::AlarmKind;
+use quorate_server::client::{Consistency, RangeQuery};
 
 use crate::cluster::{Cluster, PROGRAM, Server, until};
 
@@ -43,4 +46,25 @@ async fn a_full_state_is_refused_more_and_fits_through_a_restart_and_a_snapshot(
         assert!(server.peak_mib() < 256);
     }
     cluster.put("more", "v").await;
+}
+
+#[tokio::test]
+async fn a_streamed_range_ends_when_it_keeps_too_many_old_values() {
+    let cluster = Cluster::with(1, PROGRAM.into(), &["--memory-mib", "256"]).await;
+    let (server, client) = (&cluster.servers[0], cluster.servers[0].client());
+    for number in 0..50 {
+        client.put(&format!("k/{number}"), vec![b'x'; 600 * 1024].into()).await.unwrap();
+    }
+    let mut stream = client.range_stream(&RangeQuery::default(), Consistency::Linearizable).await.unwrap();
+    server.ok(&["delete", "--prefix", "k/"]).await;
+
+    let error = loop {
+        // The limit is checked ten times a second.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        match stream.next().await {
+            Ok(page) => assert!(page.is_some(), "the range has kept all old values"),
+            Err(error) => break error.to_string(),
+        }
+    };
+    assert!(error.contains("take too much memory"), "{error}");
 }

@@ -64,7 +64,7 @@ pub(super) async fn run(
     input.rewind()?;
     let group = ProcessGroup::start()?;
     let mut child = Command::new(SHELL)
-        .args(["-o", "pipefail", "-c", "--", text])
+        .args(["-e", "-o", "pipefail", "-c", "--", text])
         .env(NAME_VARIABLE, name)
         .process_group(group.id.as_raw_nonzero().get())
         .stdin(input.try_clone()?)
@@ -161,6 +161,7 @@ mod tests {
         for (text, says) in [
             ("cat; echo 'no such\nbucket' >&2; exit 3", "exit status: 3; its last output: no such bucket"),
             ("{ cat; exit 4; } | cat", "exit status: 4"),
+            ("cat; (exit 5)\necho cleaned", "exit status: 5"),
             ("cat; kill -KILL $$", "SIGKILL"),
             ("no-such-program", "no-such-program: command not found"),
             ("true", "read 0 of 200000 bytes"),

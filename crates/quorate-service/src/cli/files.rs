@@ -13,6 +13,7 @@ pub(crate) use quorate_host::new_file::PRIVATE;
 use quorate_host::new_file::{self, NewFile};
 use quorate_host::{Host, fs};
 use quorate_node::input;
+use quorate_node::tls::holds_credentials;
 
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::input_file::InputFile;
@@ -25,6 +26,9 @@ pub(crate) const PUBLIC: u32 = 0o644;
 
 /// The files of a certificate authority, as `tls init` names them.
 const AUTHORITY: [&str; 2] = ["ca.key", "ca.pem"];
+
+/// The names under which a process finds the files that it has inherited.
+const DESCRIPTORS: [&str; 3] = ["/dev/fd", "/dev/stderr", "/proc/self/fd"];
 
 /// Size up to which a file is searched for keys and certificates before it is replaced, in bytes.
 const SEARCHED_BYTES: u64 = 1024 * 1024;
@@ -65,7 +69,7 @@ pub(crate) enum Stream {
 enum Protected {
     #[error("it belongs to a certificate authority")]
     Authority,
-    #[error("it holds a private key or a certificate")]
+    #[error("it holds a private key, a certificate or a revocation list")]
     Key,
     #[error("it holds the access token that this command uses")]
     Token,
@@ -149,7 +153,7 @@ impl FileTarget {
             return Err(refusal(name, Protected::Token));
         }
         // The files of a company's authority may have any names.
-        if input::read(path, SEARCHED_BYTES).is_ok_and(|text| has_key_or_certificate(&text)) {
+        if input::bytes(path, SEARCHED_BYTES).is_ok_and(|content| holds_credentials(&content)) {
             return Err(refusal(name, Protected::Key));
         }
         Ok(target)
@@ -183,15 +187,17 @@ impl Stream {
         };
 
         let stdout = stdout()?.metadata();
+        // The caller has opened such a file, and would not see a new one in its place.
+        let is_descriptor = DESCRIPTORS.iter().any(|folder| name.starts_with(folder));
         if found.is_dir() {
             Err(io::ErrorKind::IsADirectory.into())
         } else if stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (found.dev(), found.ino())) {
             // Such as `/dev/stdout`. If it is a socket, its name cannot be opened.
             Ok(Some(Self::Stdout))
-        } else if found.is_file() {
+        } else if found.is_file() && !is_descriptor {
             Ok(None)
         } else {
-            Ok(Some(Self::Other(OpenOptions::new().write(true).open(name)?)))
+            Ok(Some(Self::Other(OpenOptions::new().write(true).append(found.is_file()).open(name)?)))
         }
     }
 
@@ -219,15 +225,6 @@ fn holds_own_token(global: &Global, path: &Path, found: &fs::Metadata) -> bool {
     }
 }
 
-/// Whether a text is in the format PEM. A dump or a backup may hold such text too, but in JSON, or between bytes that are zero.
-fn has_key_or_certificate(text: &str) -> bool {
-    let begins_one = |line: &str| {
-        let label = line.trim().strip_prefix("-----BEGIN ").and_then(|rest| rest.strip_suffix("-----"));
-        label.is_some_and(|label| label.ends_with("PRIVATE KEY") || label.ends_with("CERTIFICATE"))
-    };
-    !text.contains('\0') && text.lines().any(begins_one)
-}
-
 fn stdout() -> io::Result<File> {
     Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
@@ -251,12 +248,6 @@ fn sync_stream(file: &File) -> io::Result<()> {
     }
 }
 
-/// The failure for a copy in `TMPDIR` that could not be written.
-pub fn no_copy(error: &io::Error) -> Failure {
-    let message = format!("cannot make a temporary copy: {error}; TMPDIR can name another folder for it");
-    Failure::new(Exit::Failed, "io", message)
-}
-
 fn refusal(name: &Path, cause: Protected) -> Failure {
     Failure::new(Exit::Usage, "usage", format!("cannot write {}: {cause}; give another file", name.display()))
 }
@@ -268,7 +259,8 @@ pub(crate) fn unwritable(name: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::io::Read as _;
+    use std::io::{Read as _, Seek as _};
+    use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -292,10 +284,12 @@ mod tests {
     }
 
     #[test]
-    fn a_value_in_a_dump_or_a_backup_is_no_key() {
-        assert!(has_key_or_certificate("Bag Attributes\n-----BEGIN EC PRIVATE KEY-----\n"));
-        assert!(!has_key_or_certificate(r#"{"key":"a","value":{"text":"-----BEGIN CERTIFICATE-----\n"}}"#));
-        assert!(!has_key_or_certificate("QRTSNAP\n\0\n-----BEGIN CERTIFICATE-----\n"));
+    fn the_name_of_a_descriptor_is_appended_to() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"earlier ").unwrap();
+        write(Path::new(&format!("/dev/fd/{}", file.as_raw_fd())), "text", PRIVATE).unwrap();
+        file.rewind().unwrap();
+        assert_eq!(io::read_to_string(file).unwrap(), "earlier text");
     }
 
     #[test]

@@ -211,7 +211,8 @@ pub(crate) fn with_folder_advice(error: BackupError) -> Failure {
     }
 }
 
-fn no_copy(error: io::Error) -> io::Error {
+/// Adds the folder and the remedy to the error of a copy in `TMPDIR`.
+pub fn no_copy(error: io::Error) -> io::Error {
     let folder = temporary_folder();
     let message = format!(
         "cannot make a temporary copy in {}: {error}; TMPDIR can name another folder",

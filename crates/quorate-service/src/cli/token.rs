@@ -1,23 +1,29 @@
 //! `token`: access tokens for clients.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
+use quorate_host::fs;
+use quorate_node::show::quoted;
 use serde_json::json;
 
 use crate::access::{TokenId, TokenRole};
 use crate::api::TokenInfo;
-use crate::cli::exit::Failure;
+use crate::cli::exit::{Exit, Failure};
 use crate::cli::files::OutputFile;
+use crate::cli::input_file::InputFile;
 use crate::cli::{Global, output};
 use crate::client::{Client, ClientError};
 use crate::groups::scope::GroupSet;
-use crate::paths::path_or_stream;
-use crate::secret::Secret;
+use crate::paths::{STREAM, path_or_stream};
+use crate::secret::{FILE_BYTES_MAX, Secret};
 
 /// Longer than the default request timeout of the nodes, so that their error response still arrives.
 const TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The permission bit that lets all users read.
+const READABLE_BY_ALL: u32 = 0o004;
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
@@ -97,13 +103,11 @@ async fn create(
         _ => secret.reveal().to_owned(),
     };
     let text = format!("{text}\n");
-    let mut file = OutputFile::open(global, to.as_deref(), None)?;
-    let replaced = match &to {
-        Some(to) if !file.is_stream() => Secret::read(to).ok(),
-        _ => None,
-    };
-    let replaced = match &replaced {
-        Some(old) => listed(global, client, old, role).await?,
+    let old_file = to
+        .as_deref()
+        .filter(|to| *to != Path::new(STREAM) && fs::metadata(to).is_ok_and(|found| found.is_file));
+    let replaced = match old_file.and_then(|file| Secret::read(file).ok()) {
+        Some(old) => listed(global, client, &old, role).await?,
         None => None,
     };
     if let Some(old) = replaced.as_ref().filter(|old| old.role == role && old.prefix == prefix) {
@@ -114,7 +118,9 @@ async fn create(
         );
     }
 
+    let mut file = OutputFile::open(global, to.as_deref(), None)?;
     if !file.is_stream() {
+        old_file.map_or(Ok(()), check_replaced)?;
         file.write(text.as_bytes())?;
         file.sync()?;
     }
@@ -142,6 +148,24 @@ async fn create(
         (false, true) => output::about(is_stdout, &json!({ "id": id }).to_string()),
         (false, false) => output::about(is_stdout, &format!("wrote token {id} to {}", name.display())),
     }
+}
+
+/// Refuses a file that holds more than a token, such as the environment of a service. Warns if all users can read the file.
+fn check_replaced(file: &Path) -> Result<(), Failure> {
+    let text = InputFile::open(file)?.into_text(FILE_BYTES_MAX);
+    if !text.is_ok_and(|text| text.trim().lines().count() <= 1) {
+        let message =
+            format!("cannot write {}: it holds more than a token; give another file", file.display());
+        return Err(Failure::new(Exit::Usage, "usage", message));
+    }
+
+    if fs::metadata(file).is_ok_and(|found| found.mode & READABLE_BY_ALL != 0) {
+        output::note(&format!(
+            "warning: the file keeps its mode, so all users can read it; run `chmod o-r {}`",
+            quoted(file)
+        ));
+    }
+    Ok(())
 }
 
 /// What the cluster knows about the token that a file holds from an earlier run. `None` if it is not valid.
