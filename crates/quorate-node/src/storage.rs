@@ -48,7 +48,6 @@ pub(crate) mod open;
 pub(crate) mod ownership;
 pub(crate) mod quarantine;
 pub(crate) mod replace;
-pub(crate) mod restore_record;
 pub(crate) mod skip;
 pub(crate) mod space;
 pub(crate) mod spool;

@@ -109,7 +109,7 @@ fn repeat_after_each_crash(
             clusters.dedup();
             assert!(matches!(clusters[..], [Some(_)]), "after {changes} changes: {clusters:?}");
             assert!(matches!(machine.with(&create), Ok(()) | Err(StartError::HoldsData { .. })));
-            assert_eq!(machine.with(|| inspect(members[0])).unwrap().cluster_id, clusters[0]);
+            machine.with(|| inspect(members[0])).unwrap();
             if first.is_ok() {
                 assert!(changes > 30);
                 break;
@@ -150,32 +150,30 @@ async fn a_restore_on_disk_can_be_repeated_after_a_crash_at_any_point() {
 }
 
 #[tokio::test(crate = "world")]
-async fn the_same_restore_has_the_same_result_until_its_node_has_run() {
+async fn the_same_backup_is_restored_again_until_its_node_has_run() {
     let (place, other) = (Place::new(), Place::new());
     let (file, dir) = (backup(&place).await, place.dir(2));
-    let is_refused = |file: &Path, id| {
-        matches!(
-            restore(file, &dir, id, Words::default()),
-            Err(BackupError::Io(StartError::HoldsData { .. }))
-        )
+    let is_refused = |file: &Path| {
+        matches!(restore(file, &dir, 2, Words::default()), Err(BackupError::Io(StartError::HoldsData { .. })))
     };
-    let first = restore(&file, &dir, 2, Words::default()).unwrap();
-    assert_eq!(restore(&file, &dir, 2, Words::default()).unwrap(), first);
-    assert!(is_refused(&file, 3) && is_refused(&backup(&other).await, 2));
-
+    restore(&file, &dir, 2, Words::default()).unwrap();
     hold_timers(&dir).unwrap();
+    fs::remove_dir_all(dir.join("snapshots")).unwrap();
     restore(&file, &dir, 2, Words::default()).unwrap();
     assert!(!fs::exists(dir.join("timers-held")));
+    assert!(is_refused(&backup(&other).await));
 
-    place.restart(2).await.shutdown().await;
-    assert!(is_refused(&file, 2));
+    let node = place.restart(2).await;
+    assert_eq!(words(&node).await.len(), 3);
+    node.shutdown().await;
+    assert!(is_refused(&file));
 
     let disk = Place::new();
     let (file, dir) = (backup_on_disk(&disk).await, disk.dir(2));
-    let first = restore_on_disk(&file, &dir, 2, open_book).unwrap();
-    assert_eq!(restore_on_disk(&file, &dir, 2, open_book).unwrap(), first);
-    fs::remove_dir_all(dir.join("log")).unwrap();
-    restore_on_disk(&file, &dir, 2, open_book).unwrap_err();
+    restore_on_disk(&file, &dir, 2, open_book).unwrap();
+    fs::remove_dir_all(dir.join("state")).unwrap();
+    restore_on_disk(&file, &dir, 2, open_book).unwrap();
+    assert!(book::words(&book::start(disk.builder(2), &Arc::default()).await).await.contains("word2"));
 }
 
 #[tokio::test(crate = "world")]
@@ -188,8 +186,8 @@ async fn a_repeated_restore_keeps_a_disk_that_was_mounted_since_the_interruption
     fs::write(dir.join("log/vote.0"), "of another node").unwrap();
 
     let before = paths(&dir);
-    let refusal = restore(&file, &dir, 2, Words::default()).map_err(start_error);
-    assert!(matches!(refusal, Err(StartError::HoldsData { found: "log", .. })), "{refusal:?}");
+    let refusal = restore(&file, &dir, 2, Words::default()).unwrap_err().to_string();
+    assert!(refusal.contains("log: it is a link or a mount point"), "{refusal}");
     assert_eq!(paths(&dir), before);
 }
 

@@ -91,11 +91,15 @@ fn is_url(text: &str) -> bool {
     let first = text.split('/').next().unwrap_or_default();
     let Some((before, after)) = first.split_once(':') else { return false };
 
+    if text.starts_with(&format!("{before}://")) {
+        return true;
+    }
+
     // The names of backups often have a time of day.
-    let are_digits =
-        |pair: Option<&str>| pair.is_some_and(|pair| pair.bytes().all(|byte| byte.is_ascii_digit()));
-    let hours = before.get(before.len().saturating_sub(2)..);
-    !(are_digits(hours) && are_digits(after.get(..2)))
+    let hour_digits = before.chars().rev().take_while(char::is_ascii_digit).count();
+    let minute_digits = after.chars().take_while(char::is_ascii_digit).count();
+    let is_time = hour_digits > 0 && minute_digits == 2;
+    !is_time && !fs::exists(first)
 }
 
 fn has_variable(name: &str) -> bool {
@@ -124,7 +128,7 @@ mod tests {
             ("-", PathError::Stream),
             ("s3://bucket/backups", PathError::Url),
             ("store:bucket/2027", PathError::Url),
-            ("s3:2027", PathError::Url),
+            ("nas01:2027", PathError::Url),
             ("user@host:", PathError::Url),
             ("git+ssh://host/file", PathError::Url),
             ("${STATE_DIRECTORY}/node", PathError::Variable),

@@ -56,7 +56,7 @@ pub(crate) const TABLE: &[Row] = &[
         ONE_GROUP,
         "restore --from ../backup --data {}",
         "data",
-        &[FILLS_DIRECTORY, CHANGES_DIRECTORY, OWNED_DIRECTORY, CREATED_ONCE, REPEATED],
+        &[FILLS_DIRECTORY, CHANGES_DIRECTORY, OWNED_DIRECTORY, REPEATED],
     ),
     row(ALL, "inspect {}", "stopped", &[ONLY_READS, MISSING, REPEATED, PRINTS]),
     row(ALL, "recover --data {}", "stopped", &[CHANGES_DIRECTORY, OWNED_DIRECTORY, MISSING, REPEATED]),

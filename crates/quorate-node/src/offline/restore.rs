@@ -16,7 +16,6 @@ use quorate::{LogId as RawLogId, Membership};
 use crate::api::error::{StartError, is_lack_of_space};
 use crate::api::member::{ClusterId, Member, NodeId};
 use crate::api::time::Time;
-use crate::offline::inspect::inspect;
 use crate::state::application::disk_state_machine::{DiskStateMachine, Failed};
 use crate::state::application::erased::{ApplicationState, UntypedStateMachine as _};
 use crate::state::application::state_machine::StateMachine;
@@ -34,11 +33,9 @@ use crate::storage::backup_file::{
 };
 use crate::storage::backup_location::BackupLocation;
 use crate::storage::folders::{LOG, SNAPSHOTS};
-use crate::storage::held_timers;
 use crate::storage::join_file::record_restored;
 use crate::storage::log::{create_log, encoded_vote, write_snapshot};
 use crate::storage::new_directory::{self, NewDirectory};
-use crate::storage::restore_record::RestoreRecord;
 use crate::storage::state_folders::StateFolders;
 use quorate_host::fs::File;
 use quorate_host::{Host, HostDirectory};
@@ -59,7 +56,7 @@ pub(crate) const GAP_RANDOM: u64 = 1 << 44;
 /// backup use different indexes and terms.
 ///
 /// `file` is a backup, or a snapshot from a data directory. Returns the id of the new cluster, and what the backup holds.
-/// Blocks while it reads the file twice: once to verify it. Until the node has started, the same call returns the same cluster again.
+/// Blocks while it reads the file twice: once to verify it. Until the node has started, a call with the same backup restores it again.
 ///
 /// # Errors
 ///
@@ -102,12 +99,7 @@ pub fn restore<S: StateMachine>(
     let (state, replicated, info, meta) = load(file.name(), file.open()?, ApplicationState::new(machine))?;
     let commands = restored_commands(file.name(), &meta, &ProgramCommands::of::<S>(false, None))?;
     let last = replicated.position().applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let record = RestoreRecord::new(id, "in memory", &info, &meta);
-    if let Some(cluster_id) = earlier(&record, dir)? {
-        return Ok((cluster_id, info));
-    }
-
-    let new = NewDirectory::new(dir, id);
+    let new = NewDirectory::new(dir, id).for_backup(&info, &meta);
     let cluster_id = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         // The node announces its address when it starts.
@@ -120,19 +112,9 @@ pub fn restore<S: StateMachine>(
             .map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|types| types.write(dir)).map_err(failed)?;
-        record.write(dir).map_err(failed)?;
         record_restored(dir, info.cluster_id).map_err(failed)
     })?;
     Ok((cluster_id, info))
-}
-
-/// The cluster that the same restore has created in `dir`. The directory is then as that restore has left it.
-fn earlier(record: &RestoreRecord, dir: &Path) -> Result<Option<ClusterId>, StartError> {
-    let Some(cluster_id) = record.cluster_in(dir)? else { return Ok(None) };
-    // Files may have been removed or damaged since.
-    inspect(dir)?;
-    held_timers::release(dir).map_err(|error| StartError::io("write", dir, &error))?;
-    Ok(Some(cluster_id))
 }
 
 /// Reads the state in a backup, or in a snapshot from a data directory. `machine` is the state before any command.
@@ -223,12 +205,7 @@ fn restore_state(
     let last = applied.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let (meta, mut damage) = (content.meta().to_vec(), None);
     let commands = restored_commands(file, &meta, program)?;
-    let record = RestoreRecord::new(id, "on disk", &info, &meta);
-    if let Some(cluster_id) = earlier(&record, dir)? {
-        return Ok((cluster_id, info));
-    }
-
-    let new = NewDirectory::new(dir, id);
+    let new = NewDirectory::new(dir, id).for_backup(&info, &meta);
     let created = new_directory::create(slice::from_ref(&new), || {
         let failed = |error: io::Error| StartError::io("write", dir, &error);
         let (last, position) = position_beyond(id, Member::new(new.uid(), ""), last)?;
@@ -250,7 +227,6 @@ fn restore_state(
         HostDirectory::open(dir.join(SNAPSHOTS)).map_err(failed)?;
         restore_time(&meta, dir).map_err(failed)?;
         commands.iter().try_for_each(|types| types.write(dir)).map_err(failed)?;
-        record.write(dir).map_err(failed)?;
         record_restored(dir, info.cluster_id).map_err(failed)
     });
     match (created, damage) {

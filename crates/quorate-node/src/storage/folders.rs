@@ -34,6 +34,8 @@ use quorate_host::probe::ProbedFolder;
 pub(crate) const IDENTITY: &str = "identity";
 /// The identity of a [new directory](crate::storage::new_directory), until that is complete.
 pub(crate) const UNFINISHED_IDENTITY: &str = "identity.unfinished";
+/// The file that names the backup from which a new directory was filled.
+pub(crate) const RESTORED_FROM: &str = "restored-from";
 /// The folder of the log.
 pub(crate) const LOG: &str = "log";
 /// The folder of the snapshots.
@@ -56,6 +58,7 @@ pub(crate) const DATA_FOLDERS: [&str; 4] = [LOG, SNAPSHOTS, GROUPS, STATE];
 const DATA_FILES: [&str; 23] = [
     FOUND_FILE,
     OPENINGS_FILE,
+    RESTORED_FROM,
     "change",
     "checksums",
     "clock",
@@ -70,7 +73,6 @@ const DATA_FILES: [&str; 23] = [
     "repair",
     "replaced",
     "restored",
-    "restored-from",
     "retired",
     "returning",
     "starts",

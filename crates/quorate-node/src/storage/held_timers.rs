@@ -9,7 +9,7 @@ use std::path::Path;
 use quorate_host::fs;
 
 use crate::api::error::StartError;
-use crate::atomic_files::{remove_file, replace_file, sync};
+use crate::atomic_files::replace_file;
 use crate::storage::ownership;
 
 const FILE: &str = "timers-held";
@@ -30,10 +30,6 @@ pub fn hold_timers(dir: impl AsRef<Path>) -> Result<(), StartError> {
     ownership::check(dir)?;
     let text = format!("This node fires no timers. To release them, {RELEASE}.\n");
     replace_file(dir, FILE, text.as_bytes()).map_err(|error| StartError::io("write", dir, &error))
-}
-
-pub(crate) fn release(dir: &Path) -> io::Result<()> {
-    remove_file(&dir.join(FILE)).and_then(|()| sync(dir))
 }
 
 pub(crate) fn are_held(dir: &Path) -> io::Result<bool> {

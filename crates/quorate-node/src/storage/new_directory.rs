@@ -10,18 +10,24 @@
 //!
 //! Clearing removes only what [`folders`] counts as data. Step 1 has found none of that, so it is all the work of step 2. Other files stay,
 //! such as the backup that is being restored. A link or a mount point may lead to other data by then, so only the call that has filled it clears it.
+//!
+//! Automation repeats a restore whose result it has not seen. So until its node starts, a directory counts as unfinished for a restore of
+//! the same backup, which the file `restored-from` names.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_host::fs;
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::error::StartError;
 use crate::api::member::{ClusterId, NodeId, Uid};
 use crate::atomic_files::{
-    create_private_dir, overwrite, remove_all, remove_file, spare_file, sync, sync_parent,
+    create_private_dir, overwrite, read_text, remove_all, remove_file, replace_file, spare_file, sync,
+    sync_parent,
 };
-use crate::storage::folders::{self, Contents, DATA_FOLDERS, IDENTITY, UNFINISHED_IDENTITY};
+use crate::storage::backup_file::BackupInfo;
+use crate::storage::folders::{self, Contents, DATA_FOLDERS, IDENTITY, RESTORED_FROM, UNFINISHED_IDENTITY};
 use crate::storage::identity::{DirLock, NewIdentity, unstarted_cluster};
 use crate::storage::ownership;
 
@@ -29,11 +35,25 @@ use crate::storage::ownership;
 pub(crate) struct NewDirectory {
     pub(crate) path: PathBuf,
     identity: NewIdentity,
+    /// The text of [`RESTORED_FROM`], for a restore.
+    backup: Option<String>,
 }
 
 impl NewDirectory {
     pub(crate) fn new(path: &Path, id: NodeId) -> Self {
-        Self { path: path.to_owned(), identity: NewIdentity::new(id) }
+        Self { path: path.to_owned(), identity: NewIdentity::new(id), backup: None }
+    }
+
+    /// `meta` is the metadata of the backup, which names its cluster or its members, and its last entry.
+    pub(crate) fn for_backup(self, info: &BackupInfo, meta: &[u8]) -> Self {
+        let text = format!("index {}, {} bytes, metadata {:032x}\n", info.index, info.bytes, xxh3_128(meta));
+        Self { backup: Some(text), ..self }
+    }
+
+    /// Whether the directory was restored from the same backup, and was not opened since.
+    fn is_repeated(&self) -> bool {
+        let stored = read_text(&self.path.join(RESTORED_FROM)).ok();
+        stored.is_some() && stored == self.backup && unstarted_cluster(&self.path.join(IDENTITY)).is_some()
     }
 
     pub(crate) fn uid(&self) -> Uid {
@@ -69,19 +89,23 @@ pub(crate) fn create(
 
 /// Fails if a directory belongs to another user, or holds data. Changes nothing. Blocks.
 pub(crate) fn check_free(dir: &Path) -> Result<(), StartError> {
-    // Root must not create a directory in the folder of a service either.
-    ownership::check(dir.ancestors().find(|folder| fs::is_dir(folder)).unwrap_or(Path::new(".")))?;
+    ownership::check_new(dir)?;
     let found = match folders::contents(dir)? {
         Contents::Empty => return Ok(()),
-        // A disk may have been mounted since the interruption, with the last copy of a node's log.
-        Contents::Unfinished => match folders::data_elsewhere(dir)? {
-            Some(name) => name,
-            None => return Ok(()),
-        },
+        Contents::Unfinished => return check_clearable(dir),
         Contents::Node => IDENTITY,
         Contents::Orphaned(name) => name,
     };
     Err(StartError::HoldsData { dir: dir.to_owned(), found })
+}
+
+/// Fails unless all data in a directory is known to be that of an earlier call.
+fn check_clearable(dir: &Path) -> Result<(), StartError> {
+    ownership::check(dir)?;
+    // A disk may have been mounted since that call, with the last copy of a node's log.
+    let Some(name) = folders::data_elsewhere(dir)? else { return Ok(()) };
+    let cause = "it is a link or a mount point, so it may hold the data of another node by now; check it, and empty it";
+    Err(StartError::Io { action: "clear", path: dir.join(name), cause: cause.to_owned() })
 }
 
 /// Removes a directory that a failed call has created, unless something is in it.
@@ -100,19 +124,20 @@ fn claim_all<'a>(
     // A crash between the commits of two members leaves one complete. Unless it was started since, it is a part of the interrupted call.
     let interrupted =
         members.iter().find_map(|member| unstarted_cluster(&member.path.join(UNFINISHED_IDENTITY)));
-    let check = |dir: &Path| match interrupted {
-        Some(_) if unstarted_cluster(&dir.join(IDENTITY)) == interrupted => ownership::check(dir),
-        _ => check_free(dir),
+    let check = |member: &NewDirectory| {
+        let dir = &member.path;
+        let is_interrupted = interrupted.is_some() && unstarted_cluster(&dir.join(IDENTITY)) == interrupted;
+        if is_interrupted || member.is_repeated() { check_clearable(dir) } else { check_free(dir) }
     };
 
     // The first check keeps a refusal from touching any directory. Only the one under the lock excludes a node that starts now.
-    members.iter().try_for_each(|member| check(&member.path))?;
+    members.iter().try_for_each(check)?;
     for member in members {
         let dir = &member.path;
         let existed = fs::symlink_metadata(dir).is_ok();
         create_private_dir(dir)?;
         let lock = DirLock::acquire(dir).inspect_err(|_| remove_if_new(dir, existed))?;
-        check(dir)?;
+        check(member)?;
         let folders = DATA_FOLDERS.into_iter().map(|name| dir.join(name));
         let new_folders = folders.filter(|folder| fs::symlink_metadata(folder).is_err()).collect();
         claimed.push(ClaimedDirectory { member, lock, existed, new_folders });
@@ -162,7 +187,10 @@ impl ClaimedDirectory<'_> {
 
     /// Writes what a start would have written, and makes all names durable.
     fn prepare_commit(&self, cluster_id: ClusterId) -> io::Result<()> {
-        let NewDirectory { path: dir, identity } = self.member;
+        let NewDirectory { path: dir, identity, backup } = self.member;
+        if let Some(text) = backup {
+            replace_file(dir, RESTORED_FROM, text.as_bytes())?;
+        }
         folders::mark(dir, &identity.owner())?;
         overwrite(&spare_file(dir, IDENTITY), &identity.encode(cluster_id)?)?;
         sync(dir)

@@ -41,6 +41,21 @@ pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
     Err(StartError::OtherUser { dir: dir.to_owned(), owner: User::of(claim.owner()), user: User::of(user) })
 }
 
+/// As [`check`], for a command that fills a directory for a later start. A missing directory counts as its parent.
+pub(crate) fn check_new(dir: &Path) -> Result<(), StartError> {
+    let existing = dir.ancestors().find(|folder| fs::is_dir(folder)).unwrap_or(Path::new("."));
+    match check(existing) {
+        Err(StartError::OtherUser { owner, user, .. }) if existing != dir => {
+            let cause = format!(
+                "the folder above it belongs to user {owner}; run this command with `sudo -u` as that user, or create the directory first if \
+                 the node runs as user {user}"
+            );
+            Err(StartError::Io { action: "create", path: dir.to_owned(), cause })
+        }
+        checked => checked,
+    }
+}
+
 /// The reason why a directory counts as that of a user.
 #[derive(Debug, Clone, Copy)]
 enum Claim {

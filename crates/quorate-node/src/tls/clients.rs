@@ -67,8 +67,11 @@ impl ServerTls {
             let check =
                 |credentials: &Credentials| credentials.expiry(&[]).chain_and_authority().check(&cert);
             // A start only raises the alarm. The node can still vote, and it does not know which authorities its clients trust.
-            if in_use.is_some_and(|serving| check(&serving.credentials).is_ok()) {
-                check(&credentials)?;
+            if let Err(error) = check(&credentials) {
+                if in_use.is_some_and(|serving| check(&serving.credentials).is_ok()) {
+                    return Err(error);
+                }
+                tracing::warn!(%error, "clients may reject the HTTPS certificate");
             }
 
             let config = ServerConfig::builder_with_details(provider(), Arc::new(super::HostClock))

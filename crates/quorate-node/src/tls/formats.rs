@@ -19,6 +19,9 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 const BEGIN: &str = "-----BEGIN ";
 const HYPHENS: &str = "-----";
 
+/// The beginning of the key that decrypts backups, in the guide.
+const AGE_KEY: &str = "AGE-SECRET-KEY-";
+
 /// What editors, shells and mail programs put around the lines of a text.
 const DECORATION: [char; 5] = ['"', '\'', '`', '>', '\\'];
 
@@ -92,7 +95,7 @@ pub fn holds_credentials(content: &[u8]) -> bool {
         let label = line.trim().strip_prefix(BEGIN).and_then(|rest| rest.strip_suffix(HYPHENS));
         label.is_some_and(|label| PartKind::of_label(label) != UNKNOWN)
     };
-    text(content).is_ok_and(|text| text.lines().any(begins_section))
+    text(content).is_ok_and(|text| text.lines().any(|line| begins_section(line) || line.starts_with(AGE_KEY)))
 }
 
 fn decode<T: From<Vec<u8>>>(content: &[u8], wanted: PartKind) -> Result<Vec<T>, String> {
@@ -297,6 +300,7 @@ mod tests {
             assert!(!holds_credentials(serde_json::json!({ "text": pem }).to_string().as_bytes()));
             assert!(!holds_credentials(format!("QRTSNAP\n\0\n{pem}").as_bytes()));
         }
+        assert!(holds_credentials(format!("# created: today\n{AGE_KEY}1\n").as_bytes()));
         assert!(!holds_credentials(b"") && !holds_credentials(b"0\n"));
     }
 

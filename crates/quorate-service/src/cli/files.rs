@@ -187,17 +187,18 @@ impl Stream {
         };
 
         let stdout = stdout()?.metadata();
-        // The caller has opened such a file, and would not see a new one in its place.
-        let is_descriptor = DESCRIPTORS.iter().any(|folder| name.starts_with(folder));
+        // The caller has opened such a file, and would not see a new one in its place. One with content needs the checks of any other file.
+        let is_empty_descriptor =
+            found.len() == 0 && DESCRIPTORS.iter().any(|folder| name.starts_with(folder));
         if found.is_dir() {
             Err(io::ErrorKind::IsADirectory.into())
         } else if stdout.is_ok_and(|stdout| (stdout.dev(), stdout.ino()) == (found.dev(), found.ino())) {
             // Such as `/dev/stdout`. If it is a socket, its name cannot be opened.
             Ok(Some(Self::Stdout))
-        } else if found.is_file() && !is_descriptor {
+        } else if found.is_file() && !is_empty_descriptor {
             Ok(None)
         } else {
-            Ok(Some(Self::Other(OpenOptions::new().write(true).append(found.is_file()).open(name)?)))
+            Ok(Some(Self::Other(OpenOptions::new().write(true).open(name)?)))
         }
     }
 
@@ -284,12 +285,11 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_descriptor_is_appended_to() {
+    fn the_empty_file_of_a_descriptor_is_written_to() {
         let mut file = tempfile::tempfile().unwrap();
-        file.write_all(b"earlier ").unwrap();
         write(Path::new(&format!("/dev/fd/{}", file.as_raw_fd())), "text", PRIVATE).unwrap();
         file.rewind().unwrap();
-        assert_eq!(io::read_to_string(file).unwrap(), "earlier text");
+        assert_eq!(io::read_to_string(file).unwrap(), "text");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use quorate_host::fs;
 use quorate_host::new_file::NewFile;
-use quorate_node::tls::{Authority, AuthorityError, FILE_BYTES_MAX, Issued};
+use quorate_node::tls::{Authority, AuthorityError, ClientTls, FILE_BYTES_MAX, Issued};
 use serde_json::json;
 
 use crate::cli::exit::{Exit, Failure};
@@ -86,6 +86,7 @@ fn init(global: &Global, dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let exists = |file: &Path| fs::try_exists(file).map_err(|error| failed("read", file, error));
     let (has_certificate, has_key) = (exists(&certificate)?, exists(&key)?);
     if has_certificate && !has_key {
+        ClientTls::open(&certificate)?;
         if !global.json {
             output::line(&format!(
                 "{} has an authority already, whose {KEY} is elsewhere; nothing has changed. For another authority, give another --dir",
