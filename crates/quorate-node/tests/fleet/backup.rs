@@ -477,5 +477,5 @@ async fn a_group_is_neither_replaced_nor_held_before_cluster_version_6() {
         let error = one.restore_with(place.path("backup"), options).await.unwrap_err();
         assert!(error.to_string().contains("from cluster version 6"), "{error}");
     }
-    assert_eq!(lines(&one, 1).await.len(), 2);
+    assert_eq!(lines(&one, 1).await.last().unwrap(), "later");
 }
