@@ -354,7 +354,20 @@ impl Writer {
         // The first write may have met a node that was just killed.
         until("an acknowledged write", async || self.acknowledged.load(Ordering::SeqCst) > 0).await;
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
-        let printed = server.ok(&["range", "w/"]).await;
+        // `range` needs a server of its own release, or a newer one.
+        let mut range = Command::new(&server.program);
+        range.args([
+            "range",
+            "w/",
+            "--server",
+            &server.client_addr,
+            "--timeout",
+            &LONG.as_secs().to_string(),
+        ]);
+        let listed = output(range.env_clear().stdin(Stdio::null()).kill_on_drop(true)).await;
+        assert!(listed.status.success(), "{}", stderr(&listed));
+
+        let printed = String::from_utf8(listed.stdout).unwrap();
         let found: Vec<&str> = printed.lines().collect();
         for number in 0..acknowledged {
             let at = usize::try_from(number).unwrap();
