@@ -209,7 +209,7 @@ enum StoredEncoding {
     WithSchemaDigest(u32, Encoding),
 }
 
-/// What a proposer knows of the tables of all members. See [`LogCommand::mark`].
+/// What a proposer knows of the tables of all members. See `LogCommand::mark`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     /// The schema version that all members know.
