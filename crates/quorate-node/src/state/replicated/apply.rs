@@ -64,6 +64,10 @@ impl<C: NodeTypes, D: Directory> RaftStateMachine<C> for NodeApplier<C, D> {
     type SnapshotBuilder = NodeSnapshotBuilder<C, D>;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId<C>>, StoredMembership<C>)> {
+        // The library asks at a start, after it has replayed the log, and then passes all later entries again. If the replay was deferred, for
+        // example during the check of a new program, `resume` must not apply these entries too.
+        self.last_deferred = None;
+
         let position = self.replicated.position();
         Ok((position.applied, position.members.membership.clone()))
     }
@@ -237,6 +241,8 @@ impl<C: NodeTypes, D: Directory> NodeApplier<C, D> {
             }
 
             let state = &self.replicated;
+            let first = batch.first().map(|(entry, _)| entry.log_id.index);
+            debug_assert!(first > state.applied(), "no entry is applied twice");
             match state.backing.apply_batch(state, &self.snapshots, batch).await {
                 Ok(()) => {}
                 // The batch has met damage, which does not stop the node.
