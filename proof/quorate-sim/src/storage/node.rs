@@ -2,7 +2,8 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 use std::{fmt, io};
 
 use futures_util::FutureExt;
@@ -109,13 +110,25 @@ pub fn unless_dropped(
 /// Runs a future that waits only for time to its end.
 pub fn finish<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
-    let mut context = Context::from_waker(Waker::noop());
+    let woken = Arc::new(WakeFlag::default());
+    let waker = Waker::from(woken.clone());
+    let mut context = Context::from_waker(&waker);
     loop {
         if let Poll::Ready(done) = future.as_mut().poll(&mut context) {
             return done;
         }
-        let moved = world::poll_one().is_some() || time_passes();
+        // A state machine yields after many entries, and then waits for nothing.
+        let moved = world::poll_one().is_some() || time_passes() || woken.0.swap(false, Ordering::Relaxed);
         assert!(moved, "I18: a call never returns");
+    }
+}
+
+#[derive(Default)]
+struct WakeFlag(AtomicBool);
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 
